@@ -175,10 +175,10 @@ impl Connection {
             None if !self.endpoint.is_empty() => return Ok(Context::of(endpoints())),
             None => {}
         }
-        if let Some(list) = io.env("TOMBOLO_ENDPOINTS") {
+        if let Some(list) = selecting(io, "TOMBOLO_ENDPOINTS")? {
             return Ok(Context::of(list.split(',').map(|it| it.trim().to_owned()).collect()));
         }
-        if let Some(name) = io.env("TOMBOLO_CONTEXT") {
+        if let Some(name) = selecting(io, "TOMBOLO_CONTEXT")? {
             return read_contexts(io)?.named(name, io);
         }
         let contexts = read_contexts(io)?;
@@ -273,6 +273,17 @@ impl Connection {
     }
 }
 
+/// A variable that selects the cluster. It must not be empty: a script whose value is missing would otherwise run
+/// against the `current` context.
+fn selecting<'a>(io: &'a Io, variable: &str) -> Result<Option<&'a str>, Failure> {
+    match io.env.get(variable).map(String::as_str) {
+        Some("") => {
+            Err(Failure::Usage(format!("{variable} is empty; give it a value, or unset it")))
+        }
+        value => Ok(value),
+    }
+}
+
 /// Splits a list into the endpoints without a region, and the regions. One of them is empty.
 fn group_by_region(list: Vec<String>) -> Result<(Vec<String>, Vec<RegionEndpoints>), Failure> {
     let (mut endpoints, mut regions) = (Vec::new(), Vec::<RegionEndpoints>::new());
@@ -324,7 +335,8 @@ fn expand_home(path: &Path, io: &Io) -> PathBuf {
 }
 
 fn read_contexts(io: &Io) -> Result<Contexts, Failure> {
-    let configured = io.env("TOMBOLO_CONTEXTS_FILE").map(|it| expand_home(Path::new(it), io));
+    let configured =
+        selecting(io, "TOMBOLO_CONTEXTS_FILE")?.map(|it| expand_home(Path::new(it), io));
     let default = || io.config_dir().map(|dir| dir.join("tombolo").join("contexts.toml"));
     let Some(path) = configured.clone().or_else(default) else {
         return Ok(Contexts { path: "contexts.toml".into(), ..Contexts::default() });

@@ -2,11 +2,13 @@
 //!
 //! A command works out its consequences before it changes anything, and passes them to [`Consent::check`]. A person at
 //! a terminal is asked. Anywhere else, the command refuses with exit code 4, unless `--accept` names each kind of harm.
-//! A consequence that cannot be worked out counts as harm.
+//! A consequence that cannot be worked out counts as harm. If only the server can work it out, the server refuses the
+//! request, and [`Consent::call`] passes that refusal through the same gate.
 
 use std::io::Write;
 
 use clap::ValueEnum;
+use tombolo_client::Error;
 use tombolo_text::printable;
 
 use crate::ctl::confirm::{confirm, is_interactive};
@@ -46,6 +48,8 @@ pub struct Consent {
     /// Go ahead despite harm of these kinds; otherwise the command asks on a terminal, and elsewhere exits with 4
     #[arg(long, value_name = "HARM", value_delimiter = ',')]
     accept: Vec<Harm>,
+    #[arg(skip)]
+    never_asks: bool,
 }
 
 impl Consent {
@@ -55,6 +59,29 @@ impl Consent {
         self
     }
 
+    /// Refuses on a terminal, too, if `never_asks`.
+    pub(crate) fn without_asking(self, never_asks: bool) -> Self {
+        Self { never_asks, ..self }
+    }
+
+    /// Sends a request that the server refuses if it would do this harm, and sends it again if the user accepts the
+    /// harm. The argument of `send` says whether the request may do the harm.
+    pub(crate) async fn call<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        harm: Harm,
+        done: &str,
+        io: &mut Io,
+        send: impl Fn(bool) -> F,
+    ) -> Result<T, Failure> {
+        let error = match send(false).await {
+            Err(error) if error.reason() == Some("HARM_NOT_ACCEPTED") => error,
+            result => return Ok(result?),
+        };
+        let text = error.detail().and_then(|detail| detail.metadata.get("consequence").cloned());
+        self.check(&[harm.of(text.unwrap_or_else(|| error.to_string()))], done, io)?;
+        Ok(send(true).await?)
+    }
+
     /// Fails unless the user accepts all consequences. The failure says that nothing was `done`.
     pub(crate) fn check(
         &self,
@@ -62,17 +89,22 @@ impl Consent {
         done: &str,
         io: &mut Io,
     ) -> Result<(), Failure> {
-        let open = Vec::from_iter(
-            consequences.iter().filter(|consequence| !self.accept.contains(&consequence.harm)),
-        );
-        if !open.is_empty() && !is_interactive(io) {
+        let (accepted, open): (Vec<_>, Vec<_>) =
+            consequences.iter().partition(|consequence| self.accept.contains(&consequence.harm));
+        if !open.is_empty() && (self.never_asks || !is_interactive(io)) {
             return Err(refusal(&open, done));
         }
-        for consequence in consequences {
-            writeln!(io.err, "warning: {}", printable(&consequence.text))?;
+        write!(io.err, "{}", warnings(&accepted))?;
+        if open.is_empty() {
+            return Ok(());
         }
-        if open.is_empty() { Ok(()) } else { confirm("Type yes to continue", "yes", done, io) }
+        confirm(&format!("{}Type yes to continue", warnings(&open)), "yes", done, io)
     }
+}
+
+fn warnings(consequences: &[&Consequence]) -> String {
+    let line = |consequence: &&Consequence| format!("warning: {}\n", printable(&consequence.text));
+    consequences.iter().map(line).collect()
 }
 
 fn refusal(open: &[&Consequence], done: &str) -> Failure {

@@ -1,6 +1,7 @@
 //! `delete --prefix` and `delete --all`.
 
 use crate::connection::Connection;
+use crate::ctl::confirm::{confirm_named, is_interactive};
 use crate::data::Delete;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
@@ -24,7 +25,7 @@ pub struct ManyKeys {
     /// Instead of KEY, delete the keys with this prefix; concurrent writes survive
     #[arg(long, value_name = "PREFIX", conflicts_with = "all")]
     pub prefix: Option<String>,
-    /// Like --prefix, for all keys of the namespace
+    /// Like --prefix, for all keys of the namespace; asks on a terminal, and elsewhere needs -n
     #[arg(long)]
     pub all: bool,
     /// With --prefix or --all: only keys after this one, to resume
@@ -33,6 +34,9 @@ pub struct ManyKeys {
     /// With --prefix or --all: list the keys, and delete nothing
     #[arg(long)]
     pub dry_run: bool,
+    /// With --all and -n: do not ask on a terminal
+    #[arg(short, long, requires = "namespace", conflicts_with = "prefix")]
+    pub yes: bool,
 }
 
 #[derive(Serialize)]
@@ -57,6 +61,20 @@ pub(crate) async fn delete_prefix(args: &Delete, io: &mut Io) -> Result<Exit, Fa
         // Refuses more regions than there are. Without a session, it waits for nothing.
         keys.await_replication(write.ack_regions).await?;
         keys = keys.with_session(&client.session());
+    }
+    let empties = many.all && !many.dry_run;
+    if empties && is_interactive(io) {
+        let cluster = client.cluster().await?.cluster_id;
+        let effect = format!(
+            "deletes all keys of the namespace `{}` in the cluster `{cluster}`",
+            keys.name()
+        );
+        confirm_named(&effect, many.yes, "deleted", io)?;
+    } else if empties && connection.namespace.is_none() {
+        let name = keys.name();
+        return Err(Failure::Unsafe(format!(
+            "nothing was deleted: --all would empty the namespace `{name}`; to go ahead, name it with -n {name}"
+        )));
     }
     let keys = session.apply_to(keys);
     let deletion = prefix.map_or_else(|| keys.delete_all(), |prefix| keys.delete_prefix(prefix));
@@ -130,7 +148,7 @@ fn resume_flags(key: &[u8], encoding: KeyEncoding) -> String {
 }
 
 /// Prints the keys that would be deleted.
-async fn list(
+pub(crate) async fn list(
     deletion: DeletePrefix,
     connection: &Connection,
     io: &mut Io,

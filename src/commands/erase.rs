@@ -12,7 +12,8 @@ use tombolo_health::show::counted;
 
 use crate::{
     connection::Connection,
-    ctl::{confirm, waiting::Waiting},
+    ctl::{confirm::confirm_named, waiting::Waiting},
+    delete_prefix,
     exit::{Exit, Failure},
     io::Io,
 };
@@ -54,6 +55,9 @@ pub struct Erase {
     /// Do not ask before erasing a prefix at a terminal
     #[arg(long)]
     pub yes: bool,
+    /// With --prefix: list the keys that have a value now, and erase nothing
+    #[arg(long, conflicts_with_all = ["erased_key", "expired", "status", "list"])]
+    pub dry_run: bool,
     #[command(flatten)]
     pub connection: Connection,
 }
@@ -85,15 +89,16 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
             &mut io.out,
         )?);
     }
-    if let Selection::Prefix(prefix) = &selection
-        && !args.yes
-        && confirm::is_interactive(io)
-    {
-        let question = format!(
-            "This erases all keys that begin with {} in every region, and cannot be undone.\nType yes to continue",
-            encoding.show(prefix)
-        );
-        confirm::confirm(&question, "yes", "erased", io)?;
+    if let Selection::Prefix(prefix) = &selection {
+        if args.dry_run {
+            return delete_prefix::list(keys.delete_prefix(prefix.clone()), connection, io)
+                .await
+                .map(drop);
+        }
+        let prefix = encoding.show(prefix);
+        let effect =
+            format!("erases all keys of `{namespace}` that begin with {prefix} in every region");
+        confirm_named(&effect, args.yes, "erased", io)?;
     }
     let id = match &args.status {
         Some(id) => id.clone(),

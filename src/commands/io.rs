@@ -20,6 +20,7 @@ pub struct Io {
     pub out: Box<dyn Write + Send>,
     pub err: Box<dyn Write + Send>,
     pub input: Box<dyn Read + Send>,
+    pub input_is_tty: bool,
     pub out_is_tty: bool,
     pub err_is_tty: bool,
     pub env: BTreeMap<String, String>,
@@ -61,6 +62,7 @@ impl Io {
             out: Box::new(std::io::BufWriter::new(pipes.data())),
             err: Box::new(pipes.errors()),
             input: Box::new(pipes.input()),
+            input_is_tty: std::io::stdin().is_terminal(),
             out_is_tty: std::io::stdout().is_terminal(),
             err_is_tty: std::io::stderr().is_terminal(),
             env: std::env::vars_os()

@@ -37,12 +37,12 @@ mod slow {
             if index == 0 {
                 let new = start(dir.clone(), true, Some(&nodes[other]));
                 new.client().await;
-                new.command(&format!("ctl node replace {id} --by {} --wait", id + 3))
+                new.command(&format!("ctl node replace {id} --by {} --wait --yes", id + 3))
                     .await
                     .succeeds();
                 nodes[index] = new;
             } else {
-                nodes[other].command(&format!("ctl node drain {id} --wait")).await.succeeds();
+                nodes[other].command(&format!("ctl node drain {id} --wait --yes")).await.succeeds();
                 nodes[index].process.end_with(Signal::TERM).await.succeeds();
                 nodes[index] =
                     start_at(dir.clone(), nodes[index].ports(), true, Some(&nodes[other]));

@@ -190,7 +190,11 @@ async fn tokens_end_when_they_expire_or_are_revoked_or_their_owner_is_disabled()
     let (admin, short) = (client.admin(), Some(Duration::from_millis(1)));
     let (_, expired) = admin.create_token("app", short, vec![]).await.unwrap();
     protect(&mut cluster).await;
+    let ctl = |line: &str| cluster.command("us", line).env("TOMBOLO_TOKEN", &boss);
+    ctl("ctl access user create admin").await.succeeds();
+    ctl("ctl access user disable admin").await.fails(4, "--accept exposure");
     let boss = connect(&cluster, "us", &boss).await;
+    assert!(boss.admin().list_users().await.unwrap().iter().all(|user| !user.disabled));
 
     let wrong = secret.replace(&secret[secret.len() - 4..], "0000");
     for token in [&wrong, &expired, "tbl1_"] {
@@ -228,7 +232,6 @@ async fn tokens_end_when_they_expire_or_are_revoked_or_their_owner_is_disabled()
     assert_eq!(refusal(app.namespace("default").get("k").await), UNKNOWN);
 
     // This ends its tokens only.
-    boss.admin().create_user("admin", vec![]).await.unwrap();
     let admin = boss.admin().update_user(disable("admin")).await.unwrap();
     assert!(admin.disabled && admin.configured_admin);
     cluster.stop().await;

@@ -226,7 +226,7 @@ async fn the_torn_commits_of_a_lost_region_outlast_the_cleanup_until_they_are_re
 
     restart(&mut cluster, 0..3).await;
     let us = cluster.client("us").await;
-    let notes = cluster.command("us", "ctl region fence eu").await.reports();
+    let notes = cluster.command("us", "ctl region fence eu --yes").await.reports();
     assert!(notes.contains("ctl region incomplete-commits --origin eu"), "{notes}");
     wait_for_results(&cluster, |count| count == 2).await;
     let [repeated, dismissed] =

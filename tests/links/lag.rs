@@ -58,7 +58,7 @@ async fn a_namespace_refuses_writes_beyond_its_largest_lag() {
 
     cut_off().await;
     for region in ["eu", "ap"] {
-        wan.run("us", &format!("ctl region fence {region}")).await;
+        wan.run("us", &format!("ctl region fence {region} --yes")).await;
     }
     wait_until("no other holder is left", async || put().await.is_success()).await;
     wan.run("us", "ctl region add eu").await;

@@ -46,7 +46,7 @@ async fn spokes_and_a_site_behind_nat_are_healthy_and_get_each_change_once() {
         wan.cluster.start_region(region).await;
         wan.run("b", "put restarted v --ack-regions 2 --timeout 60s").await;
     }
-    wan.run("hub", "ctl region fence b").await;
+    wan.run("hub", "ctl region fence b --yes").await;
     wan.run("hub", "ctl region add b --wait --timeout 2m").await;
     wan.run("b", "put returned v --ack-regions 2 --timeout 60s").await;
     assert_eq!(wan.count("b").await, 20);

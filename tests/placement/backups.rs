@@ -30,6 +30,7 @@ pub(crate) async fn create_backup(node: &TestNode, place: &Path, log: &Path) -> 
         input: Box::new(std::io::empty()),
         out_is_tty: false,
         err_is_tty: false,
+        input_is_tty: false,
         env: [].into(),
         interrupt: Box::pin(std::future::pending()),
         open_stored: None,

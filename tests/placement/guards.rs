@@ -1,6 +1,6 @@
-//! Commands that take something out of service warn first, and long changes can be cancelled.
+//! Commands that take something out of service need consent for harm, and long changes can be cancelled.
 
-use tombolo_client::proto::RegionState;
+use tombolo_client::proto::{GetOverviewRequest, RegionState};
 use tombolo_core::NodeId;
 use tombolo_testing::{
     Cluster, SMALL_FILES, Server, US_AND_EU, port_after, server_ports, wait_for_voters, wait_until,
@@ -20,13 +20,17 @@ async fn stops_and_removals_are_checked_and_a_removal_and_a_move_are_cancelled()
     let waited = cluster.command(US, "ctl node safe-to-stop 1 2 --wait --timeout 5s").await;
     assert!(waited.err.starts_with("waiting  shards 0 and 1 would have no"), "{}", waited.err);
     cluster.command(US, "ctl node safe-to-stop 9").await.fails(2, "no node 9");
-    cluster.command(US, "ctl node remove 3 --if-safe").await.fails(4, "2 replicas instead of 3");
+    for line in
+        ["ctl node remove 3", "ctl node remove 3 --if-safe", "ctl node remove 3 --accept loss"]
+    {
+        cluster.command(US, line).await.fails(4, "2 replicas instead of 3");
+    }
     assert!(cluster.roster(US).placement.leaving.is_empty());
 
     let spare = cluster.join_without_replicas(US).await;
     assert!(
         cluster
-            .command(US, "ctl node remove 3")
+            .command(US, "ctl node remove 3 --yes")
             .await
             .reports()
             .contains("warning: node 3 is the last in its zone")
@@ -50,17 +54,22 @@ async fn stops_and_removals_are_checked_and_a_removal_and_a_move_are_cancelled()
     }
 
     cluster.nodes[2].stop().await;
-    cluster.command(US, "ctl node drain 2 --if-safe").await.fails(4, "without nodes 2 and 3");
+    cluster.command(US, "ctl node drain 2").await.fails(4, "without nodes 2 and 3");
+    let admin = cluster.client(US).await.admin();
+    wait_until("the console has the same verdict", async || {
+        let request = GetOverviewRequest { include_nodes: true, ..Default::default() };
+        let reports = admin.overview(request).await.unwrap().regions.into_iter();
+        let mut nodes = reports.flat_map(|region| region.report).flat_map(|report| report.nodes);
+        nodes.any(|node| node.stop_risks.concat().contains("without nodes 2 and 3"))
+    })
+    .await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fencing_warns_of_namespaces_that_keep_one_holder() {
+async fn a_script_fences_no_region_if_a_namespace_would_keep_one_holder() {
     let cluster = Cluster::start(&US_AND_EU, 1).await;
-    cluster
-        .command(US, "ctl region fence eu --if-safe")
-        .await
-        .fails(4, "only us holds namespace `default`");
+    cluster.command(US, "ctl region fence eu").await.fails(4, "only us holds namespace `default`");
     cluster.command(US, "put k v --ack-regions 1").await.succeeds();
     cluster.stop().await;
 }
@@ -74,7 +83,7 @@ async fn a_removed_node_exits_with_0_and_a_wiped_first_node_never_serves_again()
     second.client().await;
     let mut third = Server::start(data.path().join("3"), Some(&first));
     wait_for_voters(&client, &[1, 2, 3]).await;
-    assert!(first.command("ctl node remove 3 --wait").await.is_success());
+    assert!(first.command("ctl node remove 3 --wait --yes").await.is_success());
     assert!(third.process.end().await.is_success(), "{}", third.log());
     let log = third.log();
     assert!(log.lines().next_back().unwrap().contains("was removed from its region"), "{log}");
@@ -164,14 +173,15 @@ async fn commands_that_wait_can_be_repeated() {
     assert!(cluster.command("eu", "ctl namespace delete stock --yes --wait").await.is_success());
     ctl("namespace delete never --yes --wait").await.fails(1, "no namespace");
 
-    ctl("region fence eu").await.reports();
+    ctl("region fence eu --yes").await.reports();
     twice("region add eu").await;
     ctl("region add eu --number 9 --wait").await.fails(2, "already a member");
     wait_until("eu is up", async || {
         admin.get_region("eu").await.unwrap().state() == RegionState::Up
     })
     .await;
-    ctl("region recover eu --wait --if-safe").await.fails(4, "may need no recovery");
+    assert!(ctl("region recover eu --wait").await.reports().contains("recovered already"));
+    ctl("region recover eu --wait --force").await.fails(4, "may need no recovery");
     cluster
         .command("eu", "ctl region move-catalog eu --force --if-safe")
         .await

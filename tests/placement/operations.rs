@@ -52,7 +52,7 @@ async fn an_operator_moves_a_replica_adds_more_and_removes_a_node() {
         assert_eq!(column(&status, "replicas"), json!(expected), "{status}");
     }
 
-    ctl(node, "node remove 4 --wait").await.succeeds();
+    ctl(node, "node remove 4 --wait --yes").await.succeeds();
     assert_eq!(cluster.roster("us").nodes.len(), 3);
     assert_eq!(column(&stable().await, "replicas"), json!([3, 3, 3]));
 }

@@ -296,7 +296,7 @@ async fn the_only_holder_is_fenced_with_a_warning_and_removed_with_consent() {
     let world = start().await;
     world.create("local", pb::Rule::Lww, held_by(&["ap"])).await;
     world.create("shared", pb::Rule::Lww, with_home(held_by_all(), "ap")).await;
-    let fenced = ctl(&world.cluster, "us", "region fence ap", "").await;
+    let fenced = ctl(&world.cluster, "us", "region fence ap --yes", "").await;
     assert!(fenced.err.contains("home of `shared`"), "{}", fenced.err);
     fenced.fails(0, "only ap has all data of `local`");
     wait_for_membership(&world.client("us"), "ap", pb::Membership::Fenced).await;

@@ -178,7 +178,8 @@ mod real_time {
         let resumed = server.command("delete --prefix a --after a1").await.succeeds();
         assert_eq!(resumed, "{\"deleted\":\"2\",\"kept\":\"0\"}\n");
         assert_eq!(server.command("scan -o raw").await.succeeds(), "a1\nb\n");
-        assert_eq!(server.command("delete --all -o raw").await.succeeds(), "2\n");
+        server.command("delete --all").await.fails(4, "-n default");
+        assert_eq!(server.command("delete --all -n default -o raw").await.succeeds(), "2\n");
         assert_eq!(server.command("count").await.succeeds(), "0\n");
     }
 
@@ -199,5 +200,26 @@ mod real_time {
             server.command("ctl namespace create carts").await.succeeds();
             assert_eq!((on_terminal(flags, "").await, exists().await), ((0, false), false));
         }
+        server.command("ctl namespace create carts").await.succeeds();
+        for redirection in ["> /dev/null", "> /dev/null 2>&1"] {
+            assert_eq!((on_terminal(redirection, "y\n").await, exists().await), ((1, true), true));
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn what_cannot_be_undone_has_a_question_and_a_dry_run() {
+        let (_dir, server, _client) = start().await;
+        server.command("put a1 v").await.succeeds();
+        for line in ["delete --all", "erase --prefix a", "ctl accept-loss default"] {
+            let piped = format!("{line} > /dev/null");
+            let (code, screen) = run_on_terminal(&server.address(), &piped, "no\n").await;
+            assert!(code == 1 && screen.contains("cannot be undone"), "{line}: {screen}");
+            let (code, screen) =
+                run_on_terminal(&server.address(), &format!("{line} --dry-run"), "").await;
+            assert!(code == 0 && !screen.contains("Type yes"), "{line}: {screen}");
+            assert_eq!(server.command("count").await.succeeds(), "1\n", "{line}");
+        }
+        assert_eq!(run_on_terminal(&server.address(), "delete --all", "yes\n").await.0, 0);
+        assert_eq!(server.command("count").await.succeeds(), "0\n");
     }
 }

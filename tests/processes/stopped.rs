@@ -48,7 +48,7 @@ async fn commands_work_through_the_other_nodes(secure: bool) {
     assert_eq!(us("watch --snapshot --limit 1 -o raw").await, "a\n");
     us(&format!("backup create {}", backups.display())).await;
     assert!(us("ctl status -o json").await.contains("NODE_STATE_UNREACHABLE"));
-    us("ctl node remove 1").await;
+    us("ctl node remove 1 --yes").await;
     demo.fleet().kill(&stopped.name).await.expect("killed");
     demo.stop().await;
 }

@@ -263,7 +263,7 @@ async fn grows_recovers_and_is_restored(mut release: Release) {
     wait_for_voters(&us, &[2, 3, 4]).await;
 
     // A region that starts over needs the earlier decision on ap, authenticated.
-    release.succeeds("us", &["ctl", "region", "fence", "eu"]).await;
+    release.succeeds("us", &["ctl", "region", "fence", "eu", "--yes"]).await;
     wait_until("eu is fenced", async || {
         !release.run_at(&release.endpoint("eu"), &["put", "fenced", "x"]).await.is_success()
     })

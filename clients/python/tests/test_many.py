@@ -120,7 +120,7 @@ def test_an_administrator_takes_over_the_home_and_the_rights_of_a_lost_region(ow
         eu.namespace(f"stock-{mode}").incr("k", 10, ack_regions=1)
     token = demo.token("writer", "read:*", "write:*")
     demo.do("kill", "eu-1")
-    demo.ctl("region", "fence", "eu")
+    demo.ctl("region", "fence", "eu", "--yes")
 
     for mode in MODES:
         writer = connect(mode, demo.regions["us"], tls=demo.tls("us"), token=token)

@@ -7,6 +7,7 @@ use serde::Serialize;
 use tombolo_client::proto as v1;
 
 use crate::connection::Connection;
+use crate::consent::{Consent, Harm};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{
@@ -102,6 +103,8 @@ Example:
     Disable {
         /// The user, by its name in `user list`
         name: String,
+        #[command(flatten)]
+        consent: Consent,
         #[command(flatten)]
         connection: Connection,
     },
@@ -295,7 +298,15 @@ async fn user(command: &UserCommand, io: &mut Io) -> Result<Exit, Failure> {
         UserCommand::Revoke { name, roles, connection } => {
             (v1::UpdateUserRequest { remove_roles: roles.clone(), ..update(name) }, connection)
         }
-        UserCommand::Disable { name, connection } => {
+        UserCommand::Disable { name, consent, connection } => {
+            let users = connection.admin(io).await?.list_users().await?;
+            if users.iter().any(|user| user.name == *name && user.configured_admin) {
+                let text = format!(
+                    "this stops only the tokens of `{name}`, whose certificate can do everything until you remove \
+                     the name from `access.admins` in the configuration of all nodes"
+                );
+                consent.check(&[Harm::Exposure.of(text)], "disabled", io)?;
+            }
             (v1::UpdateUserRequest { disabled: Some(true), ..update(name) }, connection)
         }
         UserCommand::Enable { name, connection } => {
@@ -303,14 +314,6 @@ async fn user(command: &UserCommand, io: &mut Io) -> Result<Exit, Failure> {
         }
     };
     let user = connection.admin(io).await?.update_user(request).await?;
-    if user.disabled && user.configured_admin {
-        writeln!(
-            io.err,
-            "warning: with a certificate, `{}` can still do everything, until it is removed from \
-             `access.admins` in the configuration of all nodes",
-            user.name
-        )?;
-    }
     print_users(&[user], connection.format(io), &mut io.out)
 }
 

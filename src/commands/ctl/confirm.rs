@@ -1,6 +1,7 @@
 //! The questions before changes that cannot be undone.
 
-use std::io::{BufRead, BufReader, IsTerminal, Read, Write};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read, Write};
 
 use tombolo_client::Client;
 use tombolo_core::catalog::DEFAULT_NAME;
@@ -12,7 +13,7 @@ use crate::io::Io;
 
 const ANSWER_BYTES_MAX: u64 = 1024;
 
-/// If all standard streams are a terminal, asks for the namespace's name, and returns the etag of the
+/// On a terminal, asks for the namespace's name, and returns the etag of the
 /// namespace that was shown. Fails on any other answer.
 pub(super) async fn confirm_deletion(
     client: &Client,
@@ -30,12 +31,11 @@ pub(super) async fn confirm_deletion(
         None => "all its keys".to_owned(),
     };
     let cluster = client.cluster().await?.cluster_id;
-    write!(
-        io.err,
+    let question = format!(
         "This deletes the namespace `{name}` and {contents} in every region of the cluster \
-         `{cluster}`.\nType its name to confirm: "
-    )?;
-    expect_answer(name, "deleted", io)?;
+         `{cluster}`.\nType its name to confirm"
+    );
+    confirm(&question, name, "deleted", io)?;
     Ok(Some(namespace.etag))
 }
 
@@ -51,8 +51,26 @@ pub(crate) fn confirm(
             "nothing was {done}: there is no terminal to ask on, so confirm with --yes"
         )));
     }
-    write!(io.err, "{question}: ")?;
+    io.out.flush()?;
+    match (!io.err_is_tty).then(|| File::options().write(true).open("/dev/tty")) {
+        Some(Ok(mut terminal)) => write!(terminal, "{question}: ")?,
+        Some(Err(_)) | None => write!(io.err, "{question}: ")?,
+    }
     expect_answer(answer, done, io)
+}
+
+/// Asks a person before an `effect` that the arguments name, and that cannot be undone. A script is not asked.
+pub(crate) fn confirm_named(
+    effect: &str,
+    is_confirmed: bool,
+    done: &str,
+    io: &mut Io,
+) -> Result<(), Failure> {
+    if is_confirmed || !is_interactive(io) {
+        return Ok(());
+    }
+    let effect = tombolo_text::printable(effect);
+    confirm(&format!("This {effect}, and cannot be undone.\nType yes to continue"), "yes", done, io)
 }
 
 /// Warns of a restore that earlier releases have run without a question. Only a user at a terminal must confirm it.
@@ -68,8 +86,9 @@ pub(crate) fn confirm_restore(
     confirm("Type yes to continue", "yes", "restored", io)
 }
 
-pub(crate) fn is_interactive(io: &Io) -> bool {
-    io.out_is_tty && io.err_is_tty && std::io::stdin().is_terminal()
+/// Whether a person can answer, wherever the output goes.
+pub(crate) const fn is_interactive(io: &Io) -> bool {
+    io.input_is_tty
 }
 
 /// Reads a line.

@@ -12,7 +12,7 @@ use tombolo_core::roster::voter_count;
 
 use super::{
     placement,
-    safety::{Guard, Region, warn},
+    safety::{OutageConsent, Region},
     waiting::Waiting,
 };
 use crate::connection::Connection;
@@ -63,7 +63,7 @@ Example:
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
-        guard: Guard,
+        consent: OutageConsent,
         #[command(flatten)]
         connection: Connection,
     },
@@ -97,7 +97,7 @@ Examples:
         #[arg(long, conflicts_with_all = ["wait", "if_safe"])]
         cancel: bool,
         #[command(flatten)]
-        guard: Guard,
+        consent: OutageConsent,
         #[command(flatten)]
         connection: Connection,
     },
@@ -116,7 +116,7 @@ Example:
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
-        guard: Guard,
+        consent: OutageConsent,
         #[command(flatten)]
         connection: Connection,
     },
@@ -161,19 +161,19 @@ pub(crate) async fn node(command: &NodeCommand, io: &mut Io) -> Result<Exit, Fai
             })?;
             return Ok(Exit::Ok);
         }
-        NodeCommand::Drain { node, wait, guard, .. } => {
-            guard
+        NodeCommand::Drain { node, wait, ref consent, .. } => {
+            consent
                 .check(Region::read(&admin).await.map(|it| it.risks_of_stop(&[node].into())), io)?;
             admin.drain_node(node, true).await?;
             (Goal::Drained(node), wait)
         }
-        NodeCommand::Remove { node, wait, guard, .. } => {
-            guard.check(Region::read(&admin).await.map(|it| it.risks_of_removal(node)), io)?;
+        NodeCommand::Remove { node, wait, ref consent, .. } => {
+            consent.check(Region::read(&admin).await.map(|it| it.risks_of_removal(node)), io)?;
             admin.remove_node(node, None).await?;
             (Goal::Removed(node), wait)
         }
-        NodeCommand::Replace { node, by, wait, guard, .. } => {
-            guard.check(Region::read(&admin).await.map(|it| it.risks_of_removal(node)), io)?;
+        NodeCommand::Replace { node, by, wait, ref consent, .. } => {
+            consent.check(Region::read(&admin).await.map(|it| it.risks_of_removal(node)), io)?;
             admin.remove_node(node, Some(by)).await?;
             (Goal::Removed(node), wait)
         }
@@ -213,8 +213,8 @@ async fn safe_to_stop(
                 continue;
             }
         }
-        warn(&risks, io)?;
-        return Err(Failure::Unsafe("it is not safe to stop these nodes".into()));
+        let text = format!("it is not safe to stop these nodes: {}", risks.join("; "));
+        return Err(Failure::Unsafe(text));
     }
 }
 

@@ -8,12 +8,16 @@ use clap::Subcommand;
 use serde::Serialize;
 use tombolo_client::{Admin, Client, Dot, proto as v1};
 use tombolo_core::level;
-use tombolo_health::show::show_state;
+use tombolo_health::show::{counted, show_state};
 use tombolo_text::printable;
 
-use super::safety::{Guard, risks_of_recovery, risks_without_home, risks_without_region};
+use super::confirm::confirm_named;
+use super::safety::{
+    OutageConsent, risks_of_forced_recovery, risks_without_home, risks_without_region,
+};
 use super::waiting::Waiting;
 use crate::connection::Connection;
+use crate::consent::Harm;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{
@@ -24,6 +28,8 @@ use crate::output::{
 /// How long `--wait` waits for the links to a region that has become active. They connect a moment
 /// later, and until then its state looks like a failure.
 const LINKS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Default of `--timeout` for the commands that wait for a region's last writes.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum RegionCommand {
@@ -62,8 +68,8 @@ Examples:
     /// Fences a region: the others continue without it, until it is added again
     ///
     /// For a region that is unreachable for too long: the others no longer keep tombstones for it.
-    /// Writes that only this region has can be reviewed there later. Afterwards, run `ctl region
-    /// incomplete-commits` in each remaining region.
+    /// A region that answers first hands its writes over. Writes that only this region has can be
+    /// reviewed there later. Afterwards, run `ctl region incomplete-commits` in each remaining region.
     #[command(after_long_help = "\
 Example:
   tombolo ctl region fence eu")]
@@ -72,11 +78,14 @@ Example:
         #[arg(value_name = "REGION")]
         name: String,
         #[command(flatten)]
-        guard: Guard,
+        consent: OutageConsent,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Removes a region permanently; check `ctl at-risk` there first
+    /// Removes a region permanently
+    ///
+    /// The region first stops its writes, and hands them over to the others. If it cannot, or does not
+    /// answer, the removal needs --accept loss.
     #[command(after_long_help = "\
 Example:
   tombolo ctl region remove eu")]
@@ -88,7 +97,7 @@ Example:
         #[arg(long)]
         abandon: bool,
         #[command(flatten)]
-        guard: Guard,
+        consent: OutageConsent,
         #[command(flatten)]
         connection: Connection,
     },
@@ -131,7 +140,7 @@ Examples:
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        guard: Guard,
+        consent: OutageConsent,
         #[command(flatten)]
         connection: Connection,
     },
@@ -154,7 +163,7 @@ Example:
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        guard: Guard,
+        consent: OutageConsent,
         #[command(flatten)]
         connection: Connection,
     },
@@ -173,6 +182,12 @@ Examples:
         /// Delete the listed entries
         #[arg(long)]
         dismiss: bool,
+        /// With --dismiss: list the entries, and delete nothing
+        #[arg(long, requires = "dismiss")]
+        dry_run: bool,
+        /// With --dismiss: do not ask on a terminal
+        #[arg(short, long, requires = "dismiss")]
+        yes: bool,
         #[command(flatten)]
         connection: Connection,
     },
@@ -205,33 +220,18 @@ impl RegionCommand {
 
 pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit, Failure> {
     let connection = command.connection();
-    let (client, _) = connection.connect(io, None).await?;
+    let hands_over = matches!(command, RegionCommand::Fence { .. } | RegionCommand::Remove { .. });
+    let (client, _) = connection.connect(io, hands_over.then_some(HANDOVER_TIMEOUT)).await?;
     let admin = client.admin();
-    match command {
-        RegionCommand::Fence { name, guard, .. } | RegionCommand::Remove { name, guard, .. } => {
-            guard.check(risks_without_region(&admin, name).await, io)?;
-        }
-        RegionCommand::MoveCatalog { force: true, guard, .. } => {
-            guard.check(risks_without_home(&admin).await, io)?
-        }
-        RegionCommand::Recover { name, force, guard, .. } => {
-            guard.check(risks_of_recovery(&admin, name, *force).await, io)?
-        }
-        RegionCommand::List { .. }
-        | RegionCommand::Add { .. }
-        | RegionCommand::Label { .. }
-        | RegionCommand::MoveCatalog { .. }
-        | RegionCommand::Review { .. }
-        | RegionCommand::IncompleteCommits(_) => {}
-    }
     let region = match command {
         RegionCommand::List { .. } => {
             let reply = admin.list_regions().await?;
             print_regions(&reply.regions, connection.format(io), &mut io.out)?;
             return warn_unreachable(&reply.unreachable, io);
         }
-        RegionCommand::Review { only, limit, dismiss, .. } => {
-            return review(&client, only.as_deref(), *limit, *dismiss, connection, io).await;
+        RegionCommand::Review { only, limit, dismiss, dry_run, yes, .. } => {
+            let dismiss = *dismiss && !*dry_run;
+            return review(&client, only.as_deref(), *limit, dismiss, *yes, connection, io).await;
         }
         RegionCommand::IncompleteCommits(args) => return commits::list(&admin, args, io).await,
         RegionCommand::Add { name, number, links, wait, .. } => {
@@ -272,12 +272,20 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
             }
             return Ok(Exit::Ok);
         }
-        RegionCommand::Fence { name, .. } => {
-            let reply = admin.fence(name).await?;
+        RegionCommand::Fence { name, consent, .. } => {
+            consent.check(risks_without_region(&admin, name, false).await, io)?;
+            let fence = |is_accepted: bool| {
+                let name = name.clone();
+                admin.fence_with(v1::FenceRegionRequest { name, require_handover: !is_accepted })
+            };
+            let reply = consent.gate().call(Harm::Loss, "fenced", io, fence).await?;
             explain_fence(name, &reply, io)?;
             reply.region
         }
-        RegionCommand::MoveCatalog { name, force, .. } => {
+        RegionCommand::MoveCatalog { name, force, consent, .. } => {
+            if *force {
+                consent.check(risks_without_home(&admin).await, io)?;
+            }
             let reply = admin.move_catalog(name, *force).await?;
             if let Some(fenced @ v1::FenceRegionResponse { region: Some(former), .. }) =
                 &reply.fenced
@@ -288,15 +296,34 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
             }
             reply.region
         }
-        RegionCommand::Remove { name, abandon: true, .. } => admin.abandon_region(name).await?,
-        RegionCommand::Remove { name, .. } => admin.remove_region(name).await?,
-        RegionCommand::Recover { name, force, .. } => {
-            let request = v1::RecoverRegionRequest {
-                name: name.clone(),
-                unless_recovered: true,
-                force: *force,
+        RegionCommand::Remove { name, abandon, consent, .. } => {
+            consent.check(risks_without_region(&admin, name, true).await, io)?;
+            let remove = |accept_loss| {
+                let name = name.clone();
+                admin.remove_region_with(v1::RemoveRegionRequest {
+                    name,
+                    abandon: *abandon,
+                    accept_loss,
+                })
             };
-            let reply = admin.recover(request).await?;
+            consent.gate().call(Harm::Loss, "removed", io, remove).await?
+        }
+        RegionCommand::Recover { name, force, consent, .. } => {
+            let listed = admin.get_region(name).await?;
+            if *force {
+                consent.check(Ok(risks_of_forced_recovery(&listed)), io)?;
+            }
+            // The links of a region that has lost data usually do not open.
+            let replicates = !listed.local && listed.state() == v1::RegionState::Up;
+            let recover = |is_accepted: bool| {
+                admin.recover(v1::RecoverRegionRequest {
+                    name: name.clone(),
+                    unless_recovered: true,
+                    force: *force,
+                    spare_active: replicates && !is_accepted,
+                })
+            };
+            let reply = consent.gate().call(Harm::Outage, "changed", io, recover).await?;
             if reply.already_recovered {
                 let name = printable(name);
                 writeln!(
@@ -361,7 +388,12 @@ fn explain_fence(name: &str, reply: &v1::FenceRegionResponse, io: &mut Io) -> st
     let written = reply.home_of.iter().map(|it| {
         format!("{name} is a home of `{it}`; run `tombolo ctl namespace failover {it}` in another holder")
     });
-    held.chain(written).try_for_each(|text| writeln!(io.err, "warning: {}", printable(&text)))?;
+    let kept = reply.unreplicated_writes.filter(|&writes| writes > 0).map(|writes| {
+        format!("{name} keeps {} for review, until it is added again", counted(writes, "write"))
+    });
+    held.chain(written)
+        .chain(kept)
+        .try_for_each(|text| writeln!(io.err, "warning: {}", printable(&text)))?;
     // Earlier levels have no commits over several shards.
     if reply.region.as_ref().is_some_and(|it| level::of_region(level::COMMITS) <= it.level) {
         let name = printable(name);
@@ -469,6 +501,7 @@ async fn review(
     only: Option<&str>,
     limit: u32,
     dismiss: bool,
+    is_confirmed: bool,
     connection: &Connection,
     io: &mut Io,
 ) -> Result<Exit, Failure> {
@@ -493,7 +526,10 @@ async fn review(
     if reply.more {
         writeln!(io.err, "note: there are more writes; they are listed after these are dismissed")?;
     }
-    if dismiss {
+    if dismiss && !rows.is_empty() {
+        let effect =
+            format!("deletes what may be the last copy of {}", counted(rows.len(), "listed write"));
+        confirm_named(&effect, is_confirmed, "dismissed", io)?;
         let mut remaining = reply.reviews;
         while let Some(namespace) = remaining.first().map(|it| it.namespace.clone()) {
             let (batch, others): (Vec<_>, Vec<_>) =

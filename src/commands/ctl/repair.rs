@@ -9,6 +9,7 @@ use tombolo_client::{Client, Dot, proto as v1};
 use tombolo_core::catalog::Namespace;
 
 use crate::connection::Connection;
+use crate::ctl::confirm::confirm_named;
 use crate::ctl::lineage::Lineage;
 use crate::ctl::verify::Verify;
 use crate::ctl::waiting::Waiting;
@@ -52,11 +53,18 @@ pub struct Repair {
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
+  tombolo ctl accept-loss carts --dry-run
   tombolo ctl accept-loss carts")]
 pub struct AcceptLoss {
     /// The namespace that `ctl status` names
     #[arg(value_name = "NAMESPACE")]
     pub name: String,
+    /// Name the shards that have lost records, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not ask on a terminal
+    #[arg(short, long)]
+    pub yes: bool,
     #[command(flatten)]
     pub connection: Connection,
 }
@@ -141,16 +149,27 @@ pub(crate) async fn repair(args: &Repair, io: &mut Io) -> Result<Exit, Failure> 
 }
 
 pub(crate) async fn accept_loss(args: &AcceptLoss, io: &mut Io) -> Result<Exit, Failure> {
-    let reply = args.connection.admin(io).await?.accept_loss(&args.name).await?;
-    match &reply.shards[..] {
+    let admin = args.connection.admin(io).await?;
+    let (verb, shards, unreachable) = if args.dry_run {
+        let reply = admin.summarize_namespace(&args.name).await?;
+        let incomplete = reply.shards.iter().filter(|summary| summary.incomplete);
+        let shards = Vec::from_iter(incomplete.map(|summary| summary.shard));
+        ("dry run: would give up", shards, reply.unreachable)
+    } else {
+        let effect = format!("lets the lost keys of the namespace `{}` count as absent", args.name);
+        confirm_named(&effect, args.yes, "given up", io)?;
+        let reply = admin.accept_loss(&args.name).await?;
+        ("gave up", reply.shards, reply.unreachable)
+    };
+    match &shards[..] {
         [] => writeln!(io.err, "no shard has lost records of this namespace")?,
         shards => writeln!(
             io.err,
-            "gave up the lost records of {}",
+            "{verb} the lost records of {}",
             tombolo_health::show::list("shard", shards)
         )?,
     }
-    fail_if_unreachable(&reply.unreachable, io)
+    fail_if_unreachable(&unreachable, io)
 }
 
 /// Whether all keys of a shard still have links of a namespace, unless that has none at all.

@@ -6,7 +6,10 @@ use clap::Subcommand;
 use serde::Serialize;
 use tombolo_client::{Client, proto as v1};
 
-use super::waiting::Waiting;
+use super::{
+    confirm::{confirm_named, is_interactive},
+    waiting::Waiting,
+};
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
@@ -33,6 +36,12 @@ Example:
 Example:
   tombolo ctl upgrade finish")]
     Finish {
+        /// Show whether the upgrade can be finished, and change nothing
+        #[arg(long)]
+        dry_run: bool,
+        /// Do not ask on a terminal
+        #[arg(short, long)]
+        yes: bool,
         #[command(flatten)]
         connection: Connection,
     },
@@ -41,7 +50,7 @@ Example:
 impl UpgradeCommand {
     pub(crate) fn connection(&self) -> &Connection {
         match self {
-            Self::Status { connection } | Self::Finish { connection } => connection,
+            Self::Status { connection } | Self::Finish { connection, .. } => connection,
         }
     }
 }
@@ -49,8 +58,17 @@ impl UpgradeCommand {
 pub(crate) async fn upgrade(command: &UpgradeCommand, io: &mut Io) -> Result<Exit, Failure> {
     let connection = command.connection();
     let (client, _) = connection.connect(io, None).await?;
-    let finishes = matches!(command, UpgradeCommand::Finish { .. });
+    let finishes = matches!(command, UpgradeCommand::Finish { dry_run: false, .. });
     if finishes {
+        if is_interactive(io) && Upgrade::read(&client).await?.state != State::Finished {
+            let yes = matches!(command, UpgradeCommand::Finish { yes: true, .. });
+            confirm_named(
+                "keeps all nodes of the region from returning to the old version",
+                yes,
+                "changed",
+                io,
+            )?;
+        }
         client.admin().finish_upgrade().await?;
     }
     let mut upgrade = Upgrade::read(&client).await?;

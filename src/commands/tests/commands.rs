@@ -626,6 +626,13 @@ async fn flags_override_the_environment_which_overrides_the_file() {
         assert_eq!(region.values(namespace), [("k".into(), value.as_bytes().to_vec().into())]);
     }
 
+    for variable in ["TOMBOLO_ENDPOINTS", "TOMBOLO_CONTEXT", "TOMBOLO_CONTEXTS_FILE"] {
+        let start = line("put k empty").env("TOMBOLO_CONTEXTS_FILE", file.display().to_string());
+        let empty = start.env(variable, "").run().await;
+        assert_eq!(empty.exit, Exit::Usage);
+        assert!(empty.err.contains(&format!("{variable} is empty")), "{}", empty.err);
+    }
+
     let missing = line("get k --context nowhere")
         .env("TOMBOLO_CONTEXTS_FILE", file.display().to_string())
         .run()

@@ -141,6 +141,7 @@ impl Line {
             input: Box::new(std::io::Cursor::new(self.input)),
             out_is_tty: self.tty,
             err_is_tty: false,
+            input_is_tty: false,
             env: self.env.into_iter().collect(),
             interrupt: self.interrupt,
             open_stored: None,

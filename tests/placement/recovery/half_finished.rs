@@ -56,7 +56,7 @@ impl HalfFinished {
     }
 
     async fn recovery(nodes: usize) -> Self {
-        Self::start(nodes, &["ctl region recover eu"]).await
+        Self::start(nodes, &["ctl region recover eu --yes"]).await
     }
 
     async fn start_from_image(&mut self) {
@@ -115,7 +115,7 @@ async fn a_region_whose_sources_are_lost_recovers_itself() {
     .await;
     drop(shards);
     world.cluster.node(US).stop().await;
-    for command in ["ctl region fence us", "ctl region fence ap", RECOVER] {
+    for command in ["ctl region fence us --yes", "ctl region fence ap --yes", RECOVER] {
         world.cluster.command("eu", command).await.succeeds();
     }
     for namespace in ["default", "own"] {
@@ -183,7 +183,8 @@ mod slow {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_start_from_images_ends_the_incarnation_of_a_region_that_is_added() {
-        let mut half = HalfFinished::start(1, &["ctl region fence eu", "ctl region add eu"]).await;
+        let mut half =
+            HalfFinished::start(1, &["ctl region fence eu --yes", "ctl region add eu"]).await;
         half.start_from_image().await;
         half.assert_finished_by(RECOVER).await;
     }

@@ -60,14 +60,14 @@ async fn an_old_image_skips_the_incarnations_that_its_lost_peer_has_named() {
     let eu = world.client("eu");
     let image = world.cluster.node("eu").stop_and_back_up().await;
     world.cluster.start_region("eu").await;
-    world.cluster.command(US, "ctl region recover eu --wait").await.succeeds();
-    world.cluster.command("eu", "ctl region recover us --wait").await.succeeds();
+    world.cluster.command(US, "ctl region recover eu --wait --yes").await.succeeds();
+    world.cluster.command("eu", "ctl region recover us --wait --yes").await.succeeds();
     let used = [incarnation(&eu, "eu").await, incarnation(&eu, US).await];
     world.cluster.node("eu").stop_and_restore(&image).await;
     let eu = world.cluster.start_region("eu").await;
     wait_for_membership(&eu, "eu", Membership::Regressed).await;
     world.cut_off(US);
-    for command in ["ctl region fence us", "ctl region recover eu --wait"] {
+    for command in ["ctl region fence us --yes", "ctl region recover eu --wait"] {
         world.cluster.command("eu", command).await.succeeds();
     }
     assert!(write_in_each_shard(&eu, "default", "eu").await[0].incarnation > used[0]);

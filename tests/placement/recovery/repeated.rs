@@ -17,11 +17,11 @@ async fn repeated_commands_change_nothing_until_the_region_restarts() {
         world.cluster.command(US, line).await.succeeds();
         incarnation(&us, "eu").await
     };
-    let recover = "ctl region recover eu --wait";
+    let recover = "ctl region recover eu --wait --yes";
     for (line, expected) in [
         (recover, 3),
         ("ctl namespace failover seats --wait", 3),
-        ("ctl region fence eu", 3),
+        ("ctl region fence eu --yes", 3),
         ("ctl region add eu --wait", 5),
         (recover, 5),
     ] {
@@ -29,7 +29,7 @@ async fn repeated_commands_change_nothing_until_the_region_restarts() {
     }
     write_in_each_shard(&us, "seats", "us").await;
     write_in_each_shard(&eu, "default", "eu").await;
-    assert_eq!(run(&world, "ctl region recover eu --wait --force").await, 7);
+    assert_eq!(run(&world, "ctl region recover eu --wait --force --yes").await, 7);
 
     // It may now run on images, and have lost writes of which no other region knows.
     world.cluster.node("eu").stop().await;
@@ -78,7 +78,7 @@ mod slow {
         std::fs::remove_dir_all(&node.config.data_dir).unwrap();
         node.config.join = true;
         world.cluster.start_region("ap").await;
-        world.cluster.command(US, "ctl region recover eu").await.succeeds();
+        world.cluster.command(US, "ctl region recover eu --yes").await.succeeds();
         for region in ["ap", "eu"] {
             world
                 .cluster
@@ -112,7 +112,7 @@ async fn a_healthy_region_is_recovered_after_a_split() {
     for region in [US, "eu"] {
         world.cluster.command(region, "ctl shards split 4 --yes --wait").await.succeeds();
     }
-    world.cluster.command(US, "ctl region recover eu --wait --timeout 1m").await.succeeds();
+    world.cluster.command(US, "ctl region recover eu --wait --timeout 1m --yes").await.succeeds();
     write_in_each_shard(&world.client("eu"), "default", "after").await;
     world.stop().await;
 }

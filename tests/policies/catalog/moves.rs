@@ -61,7 +61,7 @@ async fn a_forced_move_keeps_what_any_region_has_and_sets_the_rest_aside() {
         regions.iter().all(|it| it.local || it.state() == pb::RegionState::Unreachable)
     })
     .await;
-    for (flag, lost) in [("", "us"), ("--force", "ap")] {
+    for (flag, lost) in [("", "us"), ("--force --yes", "ap")] {
         let line = format!("region move-catalog eu {flag}");
         refusal_in_eu(&world, &line).await.fails(4, &format!("ctl region fence {lost}"));
     }
@@ -73,7 +73,7 @@ async fn a_forced_move_keeps_what_any_region_has_and_sets_the_rest_aside() {
     }
     world.heal();
     world.cut_off("us");
-    world.cluster.command("eu", MOVE).arg("--force").await.succeeds();
+    world.cluster.command("eu", MOVE).args(["--force", "--yes"]).await.succeeds();
     assert!(has_membership(&eu, "us", Membership::Fenced).await);
     assert_eq!(eu.admin().get_namespace("relayed").await.unwrap().id, relayed);
     assert!(payroll < create(&eu, "blog").await);
@@ -97,7 +97,7 @@ async fn a_forced_move_keeps_what_any_region_has_and_sets_the_rest_aside() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn below_level_3_only_the_setting_moves_the_home() {
     let mut world = World::start_with(&US_AND_EU, |config| at_level(config, 2)).await;
-    world.cluster.command("eu", MOVE).arg("--force").await.fails(4, "UPGRADE_NEEDED");
+    world.cluster.command("eu", MOVE).args(["--force", "--yes"]).await.fails(4, "UPGRADE_NEEDED");
     assert!(has_membership(&world.client("eu"), "us", Membership::Active).await);
     let before = create(&world.client("us"), "before").await;
     configure(&mut world, "us", "eu").await;

@@ -317,10 +317,10 @@ async fn a_split_does_not_wait_for_an_interrupted_restore_after_a_recovery() {
 #[tokio::test]
 async fn a_split_does_not_wait_for_an_interrupted_restore_after_a_readmission() {
     let split = "ctl shards split 8 --yes --wait";
-    interrupt_restore(&["ctl region fence eu", split, "ctl region add eu --wait"]).await;
+    interrupt_restore(&["ctl region fence eu --yes", split, "ctl region add eu --wait"]).await;
     // Only the catalog's shard then learns of the fence.
     let add = "ctl region add eu --wait";
-    interrupt_restore(&[STOP_EU, "ctl region fence eu", split, START_EU, add]).await;
+    interrupt_restore(&[STOP_EU, "ctl region fence eu --yes", split, START_EU, add]).await;
 }
 
 const STOP_EU: &str = "stop";

@@ -70,7 +70,7 @@ impl Actor<'_> {
         }
         losses.ended.set(losses.ended.get() + 1);
         let asked = healthy.get(1).map_or(region, String::as_str);
-        let swapped = format!("ctl region recover {}", healthy[0]);
+        let swapped = format!("ctl region recover {} --yes", healthy[0]);
         self.blunder(Mistake::SwappedRegions, asked, &swapped).await;
         self.bring_back(region).await;
         if self.round.has(Mistake::Repeats) {
@@ -98,7 +98,7 @@ impl Actor<'_> {
     /// If the operator is hasty, runs a command that is only due after the next one.
     async fn skip_ahead(&mut self, region: &str) {
         if self.round.has(Mistake::WrongOrder) {
-            let verb = if self.rng.random_ratio(3, 4) { "recover" } else { "add" };
+            let verb = if self.rng.random_ratio(3, 4) { "recover --yes" } else { "add" };
             self.blunder(
                 Mistake::WrongOrder,
                 &self.node.region,
@@ -120,7 +120,7 @@ impl Actor<'_> {
             let ended = stage.losses.ended.get();
             let verb = match actor.membership_of(region).await? {
                 Membership::Fenced | Membership::Joining => "add",
-                _ => "recover",
+                _ => "recover --yes",
             };
             let line = format!("ctl region {verb} {region}");
             actor.blunder(Mistake::WrongRegion, region, &line).await;
@@ -174,7 +174,8 @@ impl Actor<'_> {
     }
 
     async fn fence(&mut self, region: &str) -> anyhow::Result<()> {
-        let (here, line) = (&*self.node.region, format!("ctl region fence {region}"));
+        let (here, line) =
+            (&*self.node.region, format!("ctl region fence {region} --accept outage,loss"));
         self.skip_ahead(region).await;
         self.blunder(Mistake::WrongRegion, region, &line).await;
         self.interrupt(region, &line).await?;

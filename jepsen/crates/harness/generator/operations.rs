@@ -212,7 +212,7 @@ impl Actor<'_> {
         self.stage.excuse(&self.node.name, &REMOVED);
         self.until(async |it| {
             if it.placement().await?.nodes.iter().any(|node| node.node_id == id) {
-                it.attempt(here, &format!("ctl node remove {id} --wait")).await?;
+                it.attempt(here, &format!("ctl node remove {id} --wait --yes")).await?;
             }
             Ok(())
         })
@@ -231,7 +231,7 @@ impl Actor<'_> {
     async fn cancel_removal(&mut self) -> anyhow::Result<()> {
         let (id, here) = (self.cluster.node_id(&self.node.name), To::Region(&self.node.region));
         self.stage.excuse(&self.node.name, &REMOVED);
-        self.insist(here, &format!("ctl node remove {id}")).await;
+        self.insist(here, &format!("ctl node remove {id} --yes")).await;
         self.pause(0..CANCEL_WITHIN_MS).await;
         if !self.cancel(&format!("ctl node remove {id} --cancel"), &["has left already"]).await {
             self.remove_node().await;
@@ -302,7 +302,7 @@ impl Actor<'_> {
         let (id, here) = (cluster.node_id(&node.name), To::Region(&node.region));
         let has_others = cluster.ids_of(&node.region).len() > 1;
         if has_others {
-            self.insist(here, &format!("ctl node drain {id} --wait")).await;
+            self.insist(here, &format!("ctl node drain {id} --wait --yes")).await;
         }
         {
             let _control = stage.controls[&*node.name].lock().await;

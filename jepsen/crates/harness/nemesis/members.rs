@@ -65,7 +65,7 @@ impl FaultInjector {
 
         self.recorder.record_fault("shrink", json!(region));
         for (id, _) in &guests {
-            cluster.run(contact, &["ctl", "node", "remove", &id.to_string()]).await?;
+            cluster.run(contact, &["ctl", "node", "remove", &id.to_string(), "--yes"]).await?;
         }
         cluster.wait_for_voters(contact, &before).await?;
         for (id, fleet) in &guests {

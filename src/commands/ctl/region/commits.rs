@@ -6,6 +6,7 @@ use serde::Serialize;
 use tombolo_client::{Admin, proto as v1};
 
 use crate::connection::Connection;
+use crate::ctl::confirm::confirm_named;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{
@@ -26,6 +27,9 @@ pub struct IncompleteArgs {
     /// Take the listed commits off the list; no key changes
     #[arg(long)]
     dismiss: bool,
+    /// With --dismiss: do not ask on a terminal
+    #[arg(short, long, requires = "dismiss")]
+    yes: bool,
     #[command(flatten)]
     pub(super) connection: Connection,
 }
@@ -139,7 +143,8 @@ pub(super) async fn list(
             if args.dismiss { "repeat the command" } else { "raise --limit, or dismiss these" };
         writeln!(io.err, "note: there are more commits; {advice}")?;
     }
-    if args.dismiss {
+    if args.dismiss && !commits.is_empty() {
+        confirm_named("takes the listed commits off the list", args.yes, "dismissed", io)?;
         let mut ids = BTreeMap::<String, Vec<v1::RequestId>>::new();
         for commit in commits {
             ids.entry(commit.namespace).or_default().extend(commit.request_id);
@@ -149,7 +154,7 @@ pub(super) async fn list(
         }
         unreachable.sort();
         unreachable.dedup();
-        if unreachable.is_empty() && !rows.is_empty() {
+        if unreachable.is_empty() {
             writeln!(io.err, "dismissed the listed commits")?;
         }
     }

@@ -1,7 +1,7 @@
 // The nodes of a region: their zones, shards, clocks, disks, certificates and keys, and its backups.
 import { post, url } from '../api.js';
 import { lasted, RegionTabs, seconds, useOverview, When } from '../cluster/state.js';
-import { Badge, Card, Confirm, Empty, Facts, Loaded, Page, Table } from '../components.js';
+import { Badge, Card, Confirm, Empty, Facts, Loaded, Note, Page, Table } from '../components.js';
 import { ago, bytes, duration, plural, word } from '../format.js';
 import { html, useState } from '../preact.js';
 import { session } from '../session.js';
@@ -67,6 +67,8 @@ function Details({ overview, it: { region, report } }) {
   const name = (node) => `${region.name}-${node.nodeId}`;
   /** @param {Node} node */
   const verb = (node) => (node.drained ? 'Undrain' : 'Drain');
+  const risks = (!chosen?.drained && nodes.find((row) => row.node.nodeId === chosen?.nodeId)?.stopRisks) || [];
+  const unsafe = risks.length > 0;
   /** @type {Columns<NodeOverview>} */
   const nodeColumns = [
     { title: 'Node', cell: ({ node }) => html`<span class="nowrap">${name(node)}</span>` },
@@ -96,9 +98,11 @@ function Details({ overview, it: { region, report } }) {
     <${Encryption} region=${region.name} nodes=${nodes.map((it) => it.node)} />
     <${Backups} region=${region} />
     ${chosen &&
-    html`<${Confirm} title="${verb(chosen)} ${name(chosen)}?" verb=${verb(chosen)} args=${['ctl', 'node', verb(chosen).toLowerCase(), chosen.nodeId]}
+    html`<${Confirm} title="${verb(chosen)} ${name(chosen)}?" verb=${unsafe ? 'Drain anyway' : verb(chosen)} danger=${unsafe}
+      args=${['ctl', 'node', verb(chosen).toLowerCase(), chosen.nodeId, ...(unsafe ? ['--accept', 'outage'] : [])]}
       action=${() => post(url`/v1/nodes/${chosen.nodeId}:drain`, { drained: !chosen.drained })} onClose=${() => choose(null)}>
       <p>A drained node leads no shard, so clients notice nothing when it stops. It keeps its data and its votes.</p>
+      ${unsafe && html`<${Note} tone="warn">It is not safe to stop ${name(chosen)}: ${risks.join('; ')}.<//>`}
     <//>`}`;
 }
 

@@ -57,7 +57,8 @@ impl Rehearsal<'_> {
         std::fs::remove_dir_all(self.root.join(&lost.region))?;
         self.run_at(other, &["ctl", "status"]).await?;
         if !self.skips_repair {
-            self.run_at(other, &["ctl", "region", "fence", &lost.region]).await?;
+            self.run_at(other, &["ctl", "region", "fence", &lost.region, "--accept", "outage"])
+                .await?;
         }
         self.start_region(lost, &["--set", "join=true"]).await?;
         if !self.skips_repair {
