@@ -114,7 +114,7 @@ pub struct RunSink {
     )]
     sasl_password_file: Option<PathBuf>,
 
-    /// Post batches of events to this URL
+    /// Post batches of events to this URL; a URL with a secret belongs in a file, which is named as @FILE
     #[arg(long, value_name = "URL", group = "receiver", help_heading = "Webhook")]
     webhook: Option<String>,
     /// A file with further headers, one `Name: value` in each line

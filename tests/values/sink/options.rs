@@ -25,6 +25,9 @@ async fn invalid_options_are_refused_without_showing_secrets() {
         (format!("s {hook} --lease 10ms"), "--lease"),
         (format!("s --webhook {SECRET}"), "takes a URL"),
         (format!("s --webhook http://u:{SECRET}@{unused}/"), "has credentials"),
+        (format!("s --webhook http://{unused}/?key={SECRET}"), "--webhook @FILE"),
+        (format!("s --webhook http://{unused}/hooks/{SECRET}Xq7Lw0Zr5T"), "--webhook @FILE"),
+        (format!("s --webhook @{empty}"), "is empty"),
         (format!("s {hook} --webhook-headers-file {headers}"), "line 2"),
         (format!("s {hook} --webhook-secret-file {SECRET}"), "the file of --webhook-secret-file"),
         (format!("s {hook} --webhook-secret-file {empty}"), "is empty"),
@@ -106,11 +109,11 @@ async fn a_sink_needs_only_grants_for_its_keys_and_its_position() {
     let token = file(&dir, "token", token.lines().find(|it| !it.contains(' ')).unwrap());
     let headers = file(&dir, "headers", &format!("Authorization: Bearer {SECRET}\n"));
     let secret = file(&dir, "secret", SECRET);
+    let url = file(&dir, "url", &format!("{}?key={SECRET}\n", webhook.url));
     let start = |more: &str| {
         Sink::start(&format!(
-            "sink run {more} {connection} --token-file {token} --webhook {} \
-             --webhook-headers-file {headers} --webhook-secret-file {secret}",
-            webhook.url
+            "sink run {more} {connection} --token-file {token} --webhook @{url} \
+             --webhook-headers-file {headers} --webhook-secret-file {secret}"
         ))
     };
     start("other --prefix cart:").fails(7, "PERMISSION_DENIED").await;

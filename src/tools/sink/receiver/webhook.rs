@@ -32,6 +32,8 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 const SLOW_ANSWER: Duration = Duration::from_secs(5);
 /// A longer response is not read to its end, which closes the connection.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// Shorter parts of a path are taken for words.
+const TOKEN_BYTES_MIN: usize = 16;
 /// The headers that the sink sets itself.
 const RESERVED: [&str; 6] = [
     "content-length",
@@ -45,6 +47,7 @@ const RESERVED: [&str; 6] = [
 /// How to reach a webhook.
 #[derive(Clone)]
 pub struct WebhookOptions {
+    /// A URL, or `@` and the path of a file that has it.
     pub url: String,
     /// A file with one `Name: value` in each line.
     pub headers_file: Option<PathBuf>,
@@ -78,19 +81,38 @@ pub(super) struct Webhook {
     pub(super) options: WebhookOptions,
 }
 
+/// Whether a URL has a query, or a part of its path looks random, as with Slack and Discord.
+fn may_have_secret(url: &Url) -> bool {
+    let is_token = |part: &str| {
+        TOKEN_BYTES_MIN <= part.len()
+            && part.bytes().any(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase())
+    };
+    url.query().is_some() || url.path().split('/').any(is_token)
+}
+
 impl Webhook {
     pub(super) fn new(options: &WebhookOptions) -> Result<Self> {
         let invalid = |text: &str| Error::Options(text.to_owned());
-        let url =
-            Url::parse(&options.url).ok().filter(|it| matches!(it.scheme(), "http" | "https"));
+        let url_file = options.url.strip_prefix('@').map(PathBuf::from);
+        let url = match &url_file {
+            Some(path) => Url::parse(&read_secret("--webhook", path)?),
+            None => Url::parse(&options.url),
+        };
+        let url = url.ok().filter(|it| matches!(it.scheme(), "http" | "https"));
         let url = url.ok_or_else(|| invalid("--webhook takes a URL with http:// or https://"))?;
         if !url.username().is_empty() || url.password().is_some() {
             return Err(invalid("the URL has credentials; put them into --webhook-headers-file"));
         }
+        if url_file.is_none() && may_have_secret(&url) {
+            return Err(invalid(
+                "the URL has a query or a token, which every user can read in the list of processes; \
+                 write the URL to a file, and pass --webhook @FILE",
+            ));
+        }
         if options.timeout.is_zero() {
             return Err(invalid("--webhook-timeout must be above zero"));
         }
-        let secrets = options.headers_file.iter().chain(&options.secret_files);
+        let secrets = options.headers_file.iter().chain(&options.secret_files).chain(&url_file);
         let files = Files::new(secrets.chain(options.tls.files()));
         let headers = match &options.headers_file {
             Some(path) => parse_headers(&read_file("--webhook-headers-file", path)?)?,
