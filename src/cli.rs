@@ -58,6 +58,14 @@ Examples:
     Data(Box<DataCommand>),
 }
 
+impl Command {
+    /// Certificates and manual pages are for everyone, and `lock` runs a program of the user.
+    fn keeps_umask(&self) -> bool {
+        let Self::Data(command) = self else { return false };
+        matches!(**command, DataCommand::Cert(_) | DataCommand::ManPages(_) | DataCommand::Lock(_))
+    }
+}
+
 /// Server configuration. In increasing precedence: defaults, the file, the environment
 /// (`TOMBOLO__SECTION__KEY`), `--set`, the other flags.
 #[derive(Clone, Debug, Args)]
@@ -164,6 +172,9 @@ pub fn main() -> ExitCode {
     let command = arguments::parse::<Cli>().command;
     if let Err(error) = arguments::check_runtime_variables() {
         return refuse(&error);
+    }
+    if !command.keeps_umask() {
+        tombolo_files::keep_new_files_private();
     }
     match command {
         Command::Server(args) => run_server(&args),

@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use rustix::{fs::Mode, process::umask};
 use tempfile::{Builder, NamedTempFile};
 
 /// Who may use a new file. The umask applies, too.
@@ -138,6 +139,24 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
 /// Any I/O error.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
+}
+
+/// Makes the files and directories that this process and its children create accessible only to their owner. A umask
+/// that already excludes other users stays, so that an operator can open them to a group.
+pub fn keep_new_files_private() {
+    let inherited = umask(Mode::RWXG | Mode::RWXO);
+    umask(if inherited.contains(Mode::RWXO) {
+        inherited
+    } else {
+        inherited | Mode::RWXG | Mode::RWXO
+    });
+}
+
+/// Whether a path, which need not exist yet, is in tmpfs or ramfs.
+pub fn is_in_memory(path: &Path) -> bool {
+    let Ok(path) = std::path::absolute(path) else { return false };
+    let system = path.ancestors().find_map(|path| rustix::fs::statfs(path).ok());
+    system.is_some_and(|system| matches!(i128::from(system.f_type), 0x0102_1994 | 0x8584_58f6))
 }
 
 /// Returns `None` in place of the error that a file does not exist.
