@@ -3019,6 +3019,9 @@ pub struct GetClusterResponse {
     /// has yet to split has several positions. Empty from releases that cannot split, where ids equal positions.
     #[prost(uint32, repeated, tag = "14")]
     pub shard_ids: ::prost::alloc::vec::Vec<u32>,
+    /// Whether the contacted node's data directory is known to outlast a reboot, unlike one in tmpfs.
+    #[prost(bool, tag = "15")]
+    pub data_on_disk: bool,
 }
 /// The nodes that can read a shard without asking another one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -13942,6 +13945,8 @@ pub enum Verb {
     Operate = 4,
     /// Everything.
     Admin = 5,
+    /// Make and follow backups, which have all data. Includes VERB_OBSERVE. Needs release level 6 in all regions.
+    Backup = 6,
 }
 impl Verb {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -13956,6 +13961,7 @@ impl Verb {
             Self::Observe => "VERB_OBSERVE",
             Self::Operate => "VERB_OPERATE",
             Self::Admin => "VERB_ADMIN",
+            Self::Backup => "VERB_BACKUP",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -13967,6 +13973,7 @@ impl Verb {
             "VERB_OBSERVE" => Some(Self::Observe),
             "VERB_OPERATE" => Some(Self::Operate),
             "VERB_ADMIN" => Some(Self::Admin),
+            "VERB_BACKUP" => Some(Self::Backup),
             _ => None,
         }
     }

@@ -42,14 +42,18 @@ pub enum Verb {
     Write,
     /// See the state of nodes, shards, regions and links, and metrics.
     Observe,
-    /// Control links, repairs, nodes and backups. Includes [`Verb::Observe`].
+    /// Control links, repairs and nodes. Includes [`Verb::Observe`].
     Operate,
+    /// Make and follow backups. Includes [`Verb::Observe`]. Needs [`crate::level::BACKUP_GRANTS`].
+    Backup,
     /// Everything, because an administrator can change any grant.
     Admin,
 }
 
 impl Verb {
-    pub const ALL: [Self; 5] = [Self::Read, Self::Write, Self::Observe, Self::Operate, Self::Admin];
+    /// No verb includes a later one.
+    pub const ALL: [Self; 6] =
+        [Self::Read, Self::Write, Self::Observe, Self::Operate, Self::Backup, Self::Admin];
 
     /// The name in output, errors and commands.
     pub const fn name(self) -> &'static str {
@@ -58,6 +62,7 @@ impl Verb {
             Self::Write => "write",
             Self::Observe => "observe",
             Self::Operate => "operate",
+            Self::Backup => "backup",
             Self::Admin => "admin",
         }
     }
@@ -72,6 +77,7 @@ impl Verb {
         match self {
             Self::Admin => true,
             Self::Operate => matches!(other, Self::Operate | Self::Observe),
+            Self::Backup => matches!(other, Self::Backup | Self::Observe),
             Self::Read => matches!(other, Self::Read),
             Self::Write => matches!(other, Self::Write),
             Self::Observe => matches!(other, Self::Observe),
@@ -79,7 +85,7 @@ impl Verb {
     }
 }
 
-variants!(Verb { 1 = Read, 2 = Write, 3 = Observe, 4 = Operate, 5 = Admin });
+variants!(Verb { 1 = Read, 2 = Write, 3 = Observe, 4 = Operate, 5 = Admin, 6 = Backup });
 
 /// Allows one verb.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,9 +120,8 @@ impl Grant {
 
     /// The grant for everything that both allow; `None` if there is nothing.
     fn intersect(&self, other: &Self) -> Option<Self> {
-        let narrower =
-            |left: &Self, right: &Self| left.verb.includes(right.verb).then_some(right.verb);
-        let verb = narrower(self, other).or_else(|| narrower(other, self))?;
+        let is_in_both = |&verb: &Verb| self.verb.includes(verb) && other.verb.includes(verb);
+        let verb = Verb::ALL.into_iter().rfind(is_in_both)?;
         let namespace = match (self.namespace, other.namespace) {
             (Some(left), Some(right)) if left != right => return None,
             (left, right) => left.or(right),

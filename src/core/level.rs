@@ -142,6 +142,8 @@ pub const INDEXES: u32 = FIFTH;
 pub const BOUNDED_DELETIONS: u32 = FIFTH;
 /// Sessions, contexts and positions name the branch of their last writes ([`crate::witness`]).
 pub const WITNESSES: u32 = SIXTH;
+/// A role or token can have the grant [`crate::access::Verb::Backup`].
+pub const BACKUP_GRANTS: u32 = SIXTH;
 
 /// The code of the newest level that this version supports.
 pub const NEWEST: u32 = SIXTH;

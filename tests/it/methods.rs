@@ -67,6 +67,7 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
     let (_, user) = create_user(&client, "user", vec![]).await;
     let (_, observer) = create_user(&client, "observer", vec![grant(Verb::Observe, "", "")]).await;
     let (_, operator) = create_user(&client, "operator", vec![grant(Verb::Operate, "", "")]).await;
+    let (_, job) = create_user(&client, "job", vec![grant(Verb::Backup, "", "")]).await;
     protect(&mut cluster).await;
     let channel = channel(&cluster.nodes[0]).await;
 
@@ -104,6 +105,14 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
         "RegionService/ListRegions",
     ]);
     assert_eq!(open_to(&channel, Some(&observer)).await, expected);
+    let backups = BTreeSet::from([
+        "BackupService/ExportChanges",
+        "BackupService/ExportShard",
+        "BackupService/KeepPins",
+        "BackupService/PinRegion",
+        "BackupService/RecordBackup",
+    ]);
+    assert_eq!(open_to(&channel, Some(&job)).await, &expected | &backups);
     expected.extend([
         "ClusterService/CancelMove",
         "ClusterService/CancelRemoval",

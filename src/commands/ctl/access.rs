@@ -125,7 +125,7 @@ pub enum RoleCommand {
     /// Creates a role
     ///
     /// A grant is a verb: `read` or `write` with a namespace (`*`: all) and optionally the first
-    /// characters of the keys, or `observe`, `operate` or `admin` for the cluster. `write` does not
+    /// characters of the keys, or `observe`, `operate`, `backup` or `admin` for the cluster. `write` does not
     /// include `read`.
     #[command(after_long_help = "\
 Examples:
@@ -399,11 +399,12 @@ fn parse_grant(text: &str, keys: KeyEncoding) -> Result<v1::Grant, Failure> {
         "write" => v1::Verb::Write,
         "observe" => v1::Verb::Observe,
         "operate" => v1::Verb::Operate,
+        "backup" => v1::Verb::Backup,
         "admin" => v1::Verb::Admin,
         other => {
             return Err(Failure::Usage(format!(
                 "unknown verb `{other}` in `{text}`: expected read:NAMESPACE, write:NAMESPACE, \
-                 observe, operate or admin"
+                 observe, operate, backup or admin"
             )));
         }
     };
@@ -607,7 +608,9 @@ mod tests {
 
     #[test]
     fn grants_are_shown_as_they_are_written() {
-        for text in ["read:carts", "write:*", "read:carts:a:b", "observe", "operate", "admin"] {
+        for text in
+            ["read:carts", "write:*", "read:carts:a:b", "observe", "operate", "backup", "admin"]
+        {
             let grant = parse_grant(text, KeyEncoding::Utf8).expect("valid");
             assert_eq!(show_grant(&grant, KeyEncoding::Utf8), text);
         }

@@ -16,6 +16,7 @@ use tombolo_core::{
         AccessPolicy, GRANTS_MAX, Grant, Grants, NAME_BYTES_MAX, Role, Secret, Token, TokenId,
         User, Verb, is_name,
     },
+    level,
 };
 use tombolo_edge::{
     access::{Access, everything},
@@ -110,6 +111,10 @@ impl AccessApi {
         let mut decoded = BTreeSet::new();
         for grant in grants {
             decoded.insert(self.decode_grant(grant, call).await?);
+        }
+        if decoded.contains(&Grant::everywhere(Verb::Backup)) {
+            let what = "the grant `backup`";
+            self.gateway.require_level(level::BACKUP_GRANTS, what, call.deadline).await?;
         }
         Ok(decoded)
     }
@@ -288,6 +293,7 @@ const fn encode_verb(verb: Verb) -> pb::Verb {
         Verb::Write => pb::Verb::Write,
         Verb::Observe => pb::Verb::Observe,
         Verb::Operate => pb::Verb::Operate,
+        Verb::Backup => pb::Verb::Backup,
         Verb::Admin => pb::Verb::Admin,
     }
 }

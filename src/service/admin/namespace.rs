@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use tombolo_control::{CatalogError, PolicyChange};
 use tombolo_core::{
     Dot, NamespaceId, Rule,
+    access::Verb,
     catalog::{DEFAULT_NAME, Namespace},
     key::is_namespace_name,
     policy::{Settings, Wanted},
@@ -316,7 +317,11 @@ impl NamespaceService for NamespaceApi {
             self.gateway.refresh_catalog(call.deadline).await?;
         }
         let current = self.gateway.shards().catalog().current();
-        let visible = current.iter().filter(|it| call.caller.has_in(KEYS, it.id));
+        // A backup compares its namespaces with this list.
+        let makes_backups = call.caller.check(Verb::Backup).is_ok();
+        let visible = current
+            .iter()
+            .filter(|namespace| makes_backups || call.caller.has_in(KEYS, namespace.id));
         let mut rest = visible.filter(|it| it.name.as_bytes() > &after[..]);
         let page = rest.by_ref().take(page_size).map(|namespace| self.encode(namespace));
         let namespaces = page.collect::<Result<Vec<_>, Status>>()?;

@@ -96,6 +96,9 @@ macro_rules! needs {
     (operate) => {
         Needs::One(Verb::Operate)
     };
+    (backup) => {
+        Needs::One(Verb::Backup)
+    };
     (admin) => {
         Needs::One(Verb::Admin)
     };
@@ -348,12 +351,12 @@ methods! {
         ListTasks Admin Never observe EveryNode(ListTasksRequest -> ListTasksResponse),
     }
     "tombolo.v1.BackupService" {
-        PinRegion Admin Always admin,
-        KeepPins Admin Never admin EveryNode(KeepPinsRequest -> KeepPinsResponse),
-        ExportShard Admin Always admin,
-        ExportChanges Admin Always admin,
+        PinRegion Admin Always backup,
+        KeepPins Admin Never backup EveryNode(KeepPinsRequest -> KeepPinsResponse),
+        ExportShard Admin Always backup,
+        ExportChanges Admin Always backup,
         ImportShard Admin Always admin Leader(ImportShardRequest -> ImportShardResponse),
-        RecordBackup Admin Always admin Leader(RecordBackupRequest -> RecordBackupResponse),
+        RecordBackup Admin Always backup Leader(RecordBackupRequest -> RecordBackupResponse),
     }
     "tombolo.v1.AccessService" {
         CreateUser Admin Always admin Leader(CreateUserRequest -> CreateUserResponse),

@@ -63,7 +63,7 @@ def test_cert_manager_supplies_nodes_and_backups(new_reader):
     reader.assert_healthy()
 
     reader.run("""
-        tombolo ctl access role create backups admin
+        tombolo ctl access role create backups backup
         tombolo ctl access user create backup --role backups
         kubectl --context us create secret tls users-ca \
             --cert=<(openssl x509 -in certs/authority/users.pem) --key=<(openssl pkey -in certs/authority/users.pem)
@@ -75,7 +75,7 @@ def test_cert_manager_supplies_nodes_and_backups(new_reader):
     reader.apply()
     issue_certificates(reader)
     cert, key = (secret_file(reader, "tombolo-backup-tls", it) for it in ("tls.crt", "tls.key"))
-    assert "user `backup`" in reader.run(f"tombolo ctl access check admin --cert {cert} --key {key}")
+    assert "user `backup`" in reader.run(f"tombolo ctl access check backup --cert {cert} --key {key}")
     wait_until("the renewal is loaded", lambda: reader.run("tombolo cert show 127.0.0.1:7111 -o raw") != served)
     assert reader.pod_ids("us") == pods
 
