@@ -389,6 +389,19 @@ tests:
           - { labels: '{alertname="TomboloBackupTooOld", cluster="a"}', value: 1 }
           - { labels: '{alertname="TomboloBackupTooOld", cluster="b"}', value: 1 }
 
+  - name: only another region than the holder of a namespace makes backups
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_build_info{cluster="a", region="us", node="us-1"}', values: 1x70 }
+      - { series: 'tombolo_backup_age_seconds{cluster="a", region="us", node="us-1"}', values: 3600x70 }
+      - { series: 'tombolo_backup_namespace_age_seconds{cluster="a", node="us-1", namespace="orders"}', values: 200000x70 }
+      - { series: 'tombolo_backup_namespace_age_seconds{cluster="a", node="us-1", namespace="taxes"}', values: 3600x70 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 65m
+        exp_samples:
+          - { labels: '{alertname="TomboloBackupTooOld", cluster="a", namespace="orders"}', value: 1 }
+
   - name: the node that reports a new backup misses two scrapes
     interval: 1m
     input_series:

@@ -73,6 +73,7 @@ impl Collector for Shards {
             "Time since the last complete backup of this region began; absent if there is none",
             self.backup_age(|last| Some(last.complete?.begun)),
         )?;
+        self.write_namespace_backups(&mut out)?;
         out.gauge(
             "tombolo_backup_follow_lag_seconds",
             "Time since the last moment that `backup follow` has archived, as of its last report; absent if it has never run",
@@ -205,8 +206,33 @@ impl Shards {
     /// The seconds since a time in the reports on this region's backups.
     fn backup_age(&self, time: impl FnOnce(RegionBackups) -> Option<HybridTime>) -> Option<f64> {
         let time = time(self.catalog().backups_of(&self.topology().local_name())?)?;
+        Some(self.seconds_since(time))
+    }
+
+    fn seconds_since(&self, time: HybridTime) -> f64 {
         let now_ms = self.clock().now().physical_ms();
-        Some(Duration::from_millis(now_ms.saturating_sub(time.physical_ms())).as_secs_f64())
+        Duration::from_millis(now_ms.saturating_sub(time.physical_ms())).as_secs_f64()
+    }
+
+    /// A namespace that only some regions hold is not in the backups of the others.
+    fn write_namespace_backups(&self, out: &mut Exposition<'_>) -> fmt::Result {
+        let catalog = self.catalog().current();
+        let last_backup = |&region| {
+            let backups = self.catalog().backups_of(&self.topology().region_name(region))?;
+            Some(backups.complete?.begun)
+        };
+        let rows = catalog.iter().filter_map(|namespace| {
+            let listed = self.topology().policies.of(namespace.id)?;
+            let holders = listed.policy.version.settings.regions.as_ref()?;
+            let last = holders.iter().filter_map(last_backup).fold(namespace.created, Ord::max);
+            Some(([&namespace.name], self.seconds_since(last)))
+        });
+        out.each(["namespace"], rows).gauge(
+            "tombolo_backup_namespace_age_seconds",
+            "For a namespace that only some regions hold: time since the last complete backup of one of them began, or else since its creation",
+            |age| *age,
+        )?;
+        Ok(())
     }
 
     fn write_clocks(&self, out: &mut Exposition<'_>) -> fmt::Result {
