@@ -15,6 +15,7 @@ VALUES = {
     "cluster": "shop",
     "region": "us",
     "image": {"repository": "tombolo"},
+    "links": {"sourceRanges": ["192.0.2.0/24"]},
     "regions": {
         "us": {"number": 1, "linkDomain": "us.example.com"},
         "eu": {"number": 2, "linkAddresses": ["192.0.2.1:7103"]},
@@ -72,6 +73,9 @@ def test_the_reference_lists_every_value():
         ({"backup": {"follow": True}}, "region us has no backup.destination"),
         ({"backup": {"destination": "s3://bucket", "schedule": ""}}, "set backup.schedule or backup.follow"),
         ({"backup": {"keepFor": "7"}}, "/backup/keepFor"),
+        ({"backup": {"destination": "s3://bucket"}, "encryption": {"secret": "key"}}, "backup.encryptTo"),
+        ({"links": {"sourceRanges": []}}, "links.sourceRanges"),
+        ({"clients": {"type": "LoadBalancer"}}, "clients.sourceRanges"),
         ({"zones": {"enabled": True}}, "from Kubernetes 1.35 on"),
     ],
 )
@@ -121,6 +125,23 @@ def test_one_follower_runs_with_the_destination_and_the_keys_of_the_job():
     assert follow == ["backup", "follow", "/backups", "--keep-for=30d", "--interval=3s", *create[4:]]
     del daily["restartPolicy"], continuous["terminationGracePeriodSeconds"]
     assert continuous == daily
+
+
+def test_encrypted_nodes_are_backed_up_with_a_key_or_with_consent():
+    for backup, flag in [
+        ({"encryptTo": ["age1a"]}, "--encrypt-to=age1a"),
+        ({"acceptUnencrypted": True}, "--accept=exposure"),
+    ]:
+        objects = render(backup=backup | {"destination": "s3://bucket"}, encryption={"secret": "key"})
+        pod = objects["CronJob", "tombolo-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+        assert pod["containers"][0]["args"][4] == flag
+
+
+def test_only_load_balancers_need_source_ranges():
+    assert render()["Service", "tombolo-0"]["spec"]["loadBalancerSourceRanges"] == ["192.0.2.0/24"]
+    assert (
+        render(links={"type": "ClusterIP", "sourceRanges": []})["Service", "tombolo-0"]["spec"]["type"] == "ClusterIP"
+    )
 
 
 def test_the_alerts_and_dashboards_are_those_of_the_package():

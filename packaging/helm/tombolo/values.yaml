@@ -73,6 +73,7 @@ backup:
   keepFor: 7d
   interval: 3s
   encryptTo: []
+  acceptUnencrypted: false
   environmentSecret: ""
   serviceAccountName: ""
   volumeClaim: ""

@@ -18,6 +18,9 @@ containers:
       {{- range $v.backup.encryptTo }}
       - --encrypt-to={{ . }}
       {{- end }}
+      {{- if $v.backup.acceptUnencrypted }}
+      - --accept=exposure
+      {{- end }}
       - --endpoint={{ $v.name }}.{{ $v.namespace }}.svc:7101
       - --server-name={{ $v.serverName }}
       - --ca=/etc/tombolo/ca.crt

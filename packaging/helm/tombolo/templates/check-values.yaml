@@ -28,6 +28,16 @@
 {{- if and $v.backup.destination (not (or $v.backup.schedule $v.backup.follow)) }}
   {{- fail "backup: nothing would write to the destination; set backup.schedule or backup.follow" }}
 {{- end }}
+{{- if and $v.backup.destination $v.encryption.secret (not (or $v.backup.encryptTo $v.backup.acceptUnencrypted)) }}
+  {{- fail "backup.encryptTo: the nodes encrypt their files, but their backups would not be encrypted; list a public key of age, or set backup.acceptUnencrypted" }}
+{{- end }}
+
+{{- if and $v.hasLinks (eq $v.links.type "LoadBalancer") (not $v.links.sourceRanges) }}
+  {{- fail "links.sourceRanges: the load balancers would accept all addresses; list the ranges from which the other regions connect, or 0.0.0.0/0 for all" }}
+{{- end }}
+{{- if and (eq $v.clients.type "LoadBalancer") (not $v.clients.sourceRanges) }}
+  {{- fail "clients.sourceRanges: the load balancer would accept all addresses; list the ranges from which applications connect, or 0.0.0.0/0 for all" }}
+{{- end }}
 
 {{- if and $v.zones.enabled (not $v.zones.hasFeatureGate) (semverCompare "<1.35.0-0" .Capabilities.KubeVersion.Version) }}
   {{- fail "zones.enabled: pods learn their zone from Kubernetes 1.35 on; on 1.33 and 1.34, turn on the feature gate PodTopologyLabelsAdmission, and set zones.hasFeatureGate" }}
