@@ -497,10 +497,11 @@ impl Admin {
         self.read_namespace(v1::GetNamespaceRequest { name: name.into(), local: false }).await
     }
 
-    pub(crate) async fn read_namespace(
-        &self,
-        request: v1::GetNamespaceRequest,
-    ) -> Result<v1::Namespace> {
+    /// As [`get_namespace`](Self::get_namespace), with all options.
+    ///
+    /// # Errors
+    /// As [`get_namespace`](Self::get_namespace).
+    pub async fn read_namespace(&self, request: v1::GetNamespaceRequest) -> Result<v1::Namespace> {
         let reply =
             call_any!(self, Safety::Idempotent, NamespaceServiceClient, get_namespace, request)?;
         reply.namespace.ok_or_else(|| Error::protocol("no namespace in the reply"))

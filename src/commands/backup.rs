@@ -3,11 +3,13 @@
 mod at;
 mod create;
 mod cut;
+mod delete;
 mod export;
 mod follow;
 mod list;
 mod notes;
 mod policies;
+pub(crate) mod protection;
 mod restore;
 mod restore_as;
 pub(crate) mod status;
@@ -32,12 +34,13 @@ use tombolo_text::printable;
 
 use self::at::At;
 use self::create::Create;
+use self::delete::Delete;
 use self::follow::Follow;
 pub(crate) use self::notes::open_target;
 use self::restore::restore_region;
 use self::restore_as::{RestoreAs, restore_namespace};
 use crate::connection::{Connection, DEFAULT_NAMESPACE};
-use crate::ctl::confirm::confirm_restore;
+use crate::consent::{Consent, Harm};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{Format, json};
@@ -57,6 +60,7 @@ pub enum BackupCommand {
     /// Clients can continue to write. The backup has all or nothing of each commit, or the command warns.
     /// If the command is interrupted, repeat it. The command names the
     /// namespaces that the region does not hold, and the regions to back up for them.
+    /// If the nodes encrypt their files, it needs --encrypt-to, or --accept exposure.
     #[command(after_long_help = "\
 Examples:
   tombolo backup create /mnt/backups
@@ -78,6 +82,8 @@ Examples:
         /// Read the surviving replicas as they are, without a majority; the backup may lack acknowledged writes, and parts of commits
         #[arg(long, conflicts_with = "keep")]
         from_survivors: bool,
+        #[command(flatten)]
+        consent: Consent,
         #[command(flatten)]
         connection: Connection,
     },
@@ -108,6 +114,8 @@ Examples:
         /// Only tell the region that it is no longer followed, which ends its alerts
         #[arg(long, conflicts_with = "place")]
         forget: bool,
+        #[command(flatten)]
+        consent: Consent,
         #[command(flatten)]
         connection: Connection,
     },
@@ -164,9 +172,11 @@ Examples:
         /// Also restore namespaces whose policy names other regions: in a new cluster, this region becomes their only holder and home; with --as, the new namespace may have other holders
         #[arg(long)]
         rehome: bool,
-        /// Do not ask on a terminal, for example before values are replaced
+        /// Do not ask, for example before values are replaced; the same as --accept overwrite,loss
         #[arg(long)]
         yes: bool,
+        #[command(flatten)]
+        consent: Consent,
         /// The private key of an encrypted backup, in a file of age-keygen
         #[arg(long, value_name = "FILE")]
         identity: Option<PathBuf>,
@@ -182,6 +192,8 @@ Example:
         connection: Connection,
     },
     /// Deletes a backup, with the changes that `backup follow` has added to it
+    ///
+    /// It asks on a terminal. A script needs --accept loss if the backup has such changes.
     #[command(after_long_help = "\
 Example:
   tombolo backup delete /mnt/backups 2026-12-24T02-50-11Z")]
@@ -192,6 +204,14 @@ Example:
         /// The backup, by its name in `backup list`
         #[arg(value_name = "NAME")]
         name: String,
+        /// Only show what would be deleted
+        #[arg(long)]
+        dry_run: bool,
+        /// Do not ask before the named backup is deleted
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
         #[command(flatten)]
         connection: Connection,
     },
@@ -270,7 +290,13 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
     let connection = command.connection();
     match command {
         BackupCommand::Create {
-            place, keep, encrypt_to, recipients_file, from_survivors, ..
+            place,
+            keep,
+            encrypt_to,
+            recipients_file,
+            from_survivors,
+            consent,
+            ..
         } => {
             if connection.namespace.is_some() {
                 writeln!(io.err, "warning: a backup has all namespaces, not only the chosen one")?;
@@ -291,6 +317,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
                 from_survivors: *from_survivors,
                 keep: *keep,
                 not_before: None,
+                consent: Some(consent),
             };
             let (created, exit) = Box::pin(create.run(&client, target, io)).await?;
             match connection.format(io) {
@@ -309,6 +336,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             interval,
             encrypt_to,
             recipients_file,
+            consent,
             ..
         } => {
             if connection.namespace.is_some() {
@@ -324,7 +352,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
                 keep_for: *keep_for,
                 interval: *interval,
             };
-            let Err(failure) = Box::pin(follow.run(target, io)).await;
+            let Err(failure) = Box::pin(follow.run(target, consent, io)).await;
             return Err(failure);
         }
         BackupCommand::List { place, .. } => {
@@ -349,8 +377,11 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             rehome,
             yes,
             identity,
+            consent,
             ..
         } => {
+            let consent =
+                &consent.clone().accepting(Harm::Overwrite, *yes).accepting(Harm::Loss, *yes);
             if new_name.is_none() && connection.namespace.is_some() {
                 let text = "to restore only one namespace, name the new one with --as";
                 return Err(Failure::Usage(text.to_owned()));
@@ -391,10 +422,10 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
                 printable(&summary.source())
             )?;
             if let Some(rival) = rival {
-                let warning = format!(
+                let harm = Harm::Loss.of(format!(
                     "another cluster or a copy has written {rival} to the same place; if you want that backup, name it"
-                );
-                confirm_restore(&warning, *yes, io)?;
+                ));
+                consent.check(&[harm], "restored", io)?;
             }
             match new_name {
                 Some(new) => {
@@ -405,29 +436,25 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
                         is_own: cluster.cluster_id == summary.cluster_id,
                         at: at.as_ref().map(|at| at.time),
                         rehome: *rehome,
-                        yes: *yes,
+                        consent,
                     };
                     restore_namespace(&client, &backup, &summary, &options, io).await?;
                     if let Some((at, rebuilt)) = at.as_ref().zip(rebuilt.as_ref()) {
                         at.note_grants(rebuilt, new, io)?;
                     }
                 }
-                None => return restore_region(&client, &backup, &summary, *rehome, io).await,
+                None => {
+                    return restore_region(&client, &backup, &summary, *rehome, consent, io).await;
+                }
             }
         }
         BackupCommand::Status { .. } => {
             let reply = connection.admin(io).await?.list_regions().await?;
             status::print(&reply.regions, connection.format(io), &mut io.out)?;
         }
-        BackupCommand::Delete { place, name, .. } => {
-            if let Some(chain) =
-                tombolo_backup::Chain::delete_named(&open_target(place, io)?, name).await?
-            {
-                writeln!(
-                    io.err,
-                    "deleted the changes in {chain}; their times can no longer be restored"
-                )?;
-            }
+        BackupCommand::Delete { place, name, dry_run, yes, consent, .. } => {
+            let delete = Delete { name, dry_run: *dry_run, yes: *yes, consent };
+            delete.run(&open_target(place, io)?, io).await?;
         }
     }
     Ok(Exit::Ok)

@@ -9,7 +9,9 @@ mod losses;
 mod output;
 mod region;
 
+use crate::backup::protection::check_dump;
 use crate::connection::{Connection, DEFAULT_NAMESPACE};
+use crate::consent::Consent;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::lines::{FileType, LineFormat, Record, is_stream};
@@ -78,6 +80,8 @@ pub struct Dump {
     pub shards: Vec<u16>,
     #[command(flatten)]
     pub key: MasterKeyArgs,
+    #[command(flatten)]
+    pub consent: Consent,
     #[command(flatten)]
     pub connection: Connection,
 }
@@ -204,7 +208,10 @@ impl Dump {
         io: &mut Io,
     ) -> Result<(String, Records, bool), Failure> {
         let Some(dir) = &self.data_dir else {
-            let (_client, keys) = self.connection.connect(io, Some(TIMEOUT)).await?;
+            let (client, keys) = self.connection.connect(io, Some(TIMEOUT)).await?;
+            if !is_stream(&self.file) {
+                check_dump(&client, keys.name(), self.consistency, &self.consent, io).await?;
+            }
             return Ok((
                 keys.name().into(),
                 region::read(&keys, prefix, start, self.consistency),

@@ -23,7 +23,17 @@ async fn backups_carry_data_from_a_plain_node_to_an_encrypted_one_and_back() {
 
     for has_key in [true, false] {
         let place = tempfile::tempdir().unwrap();
-        cluster.command("us", "backup create").arg(place.path()).await.succeeds();
+        let backup = |line: &str| cluster.command("us", line).arg(place.path());
+        if has_key {
+            backup("backup create").await.succeeds();
+        } else {
+            for line in ["backup create", "backup follow"] {
+                backup(line).await.fails(4, "without --encrypt-to");
+            }
+            assert_eq!(place.path().read_dir().unwrap().count(), 0);
+            cluster.command("us", "backup status").await.shows("without --encrypt-to");
+            backup("backup create --accept exposure").await.succeeds();
+        }
         // This also deletes its key.
         cluster.stop().await;
         cluster = Cluster::start_configured(&[("us", 1)], 1, |config| {

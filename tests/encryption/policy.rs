@@ -208,7 +208,19 @@ async fn a_backup_is_restored_only_with_encryption() {
     source.client("us").namespace("orders").put(secret.clone(), "kept").await.unwrap();
     let place = TempDir::new().unwrap();
     let run = |cluster: &Cluster, line: &str| cluster.command("us", line).arg(place.path());
-    let warnings = run(&source.cluster, "backup create -n orders").await.reports();
+    run(&source.cluster, "backup create").await.fails(4, "add --accept exposure");
+    let dump = |line: &str| source.cluster.command("us", line).dir(place.path());
+    for line in ["dump orders.jsonl -n orders", "dump orders.jsonl -n orders --consistency local"] {
+        dump(line).await.fails(4, "`orders` requires encryption");
+    }
+    assert_eq!(place.path().read_dir().unwrap().count(), 0);
+    for line in
+        ["dump -n orders", "dump other.jsonl", "dump orders.jsonl -n orders --accept exposure"]
+    {
+        dump(line).await.succeeds();
+    }
+    let warnings =
+        run(&source.cluster, "backup create -n orders --accept exposure").await.reports();
     assert!(
         warnings.contains("is not encrypted") && warnings.contains("all namespaces"),
         "{warnings}"

@@ -1,6 +1,7 @@
 //! Backups tear no commit over several shards: transfers among accounts restore their total, which is 0.
 
 mod deletions;
+mod grant;
 mod regions;
 
 use std::{future::poll_fn, path::Path, task::Poll, time::Duration};
@@ -216,14 +217,29 @@ async fn backups_under_steady_transfers_restore_the_total_with_tls_and_grants() 
     }
     let accounts = create_accounts(&certificates.client_of(&cluster, "us", "admin").await).await;
     let mut transfers = Transfers::start(&accounts, 6, Duration::ZERO).await;
+    for line in ["role create backups backup", "user create job --role backups"] {
+        let line = format!("ctl access {line}");
+        certificates.command_of(&cluster, "us", "admin", &line).await.succeeds();
+    }
+    let job = certificates.client_of(&cluster, "us", "job").await;
+    wait_until("the job sees the namespaces that it backs up", async || {
+        job.admin().list_namespaces().await.is_ok_and(|namespaces| namespaces.len() == 2)
+    })
+    .await;
     let places = [(); 2].map(|()| TempDir::new().unwrap());
     for place in &places {
-        let create = certificates.command_of(&cluster, "us", "admin", "backup create");
+        let create = certificates.command_of(&cluster, "us", "job", "backup create");
         let reported = create.arg(place.path()).await.reports();
         assert!(!reported.contains("snapshot"), "no pin is lost: {reported}");
         transfers.wait_for_more().await;
     }
     transfers.stop().await;
+    let followed = TempDir::new().unwrap();
+    let follow = certificates.command_of(&cluster, "us", "job", "backup follow");
+    let mut follower = follow.arg(followed.path()).spawn();
+    follower.wait_for_output("can be restored").await;
+    let printed = follower.end_with(rustix::process::Signal::TERM).await.reports();
+    assert!(!printed.contains("did not record"), "{printed}");
     cluster.stop().await;
     for place in places {
         assert_eq!(restored_total(place.path()).await, 0);
@@ -312,6 +328,8 @@ async fn an_interrupted_backup_continues_unless_its_shards_lack_a_later_commit()
 
     let survivors = cluster.command("us", "backup create --from-survivors").arg(place.path());
     assert!(survivors.await.reports().contains("parts of commits"));
+    let restore = cluster.command("us", "backup restore -n accounts --as old").arg(place.path());
+    restore.await.fails(4, "may lack acknowledged writes");
     cluster.stop().await;
 }
 

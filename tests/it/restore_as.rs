@@ -189,6 +189,31 @@ async fn a_record_larger_than_a_log_entry_is_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_script_replaces_newer_values_only_if_it_accepts_that() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let place = TempDir::new().unwrap();
+    let us = cluster.client("us").await;
+    let keys = us.namespace("default");
+    let backup = |line: &str| cluster.command("us", &format!("backup {line}")).arg(place.path());
+    let restore = |flags: &str| backup(&format!("restore -n default --as default {flags}"));
+    keys.commit().put("ada", "old").put("bob", "old").await.unwrap();
+    let old = values(&us, "default").await;
+    backup("create").await.succeeds();
+
+    for consent in ["--accept overwrite", "--yes"] {
+        keys.commit().put("ada", "new").delete("bob").await.unwrap();
+        let new = values(&us, "default").await;
+        for flags in ["", "--accept loss"] {
+            restore(flags).await.fails(4, "add --accept overwrite");
+            assert_eq!(values(&us, "default").await, new);
+        }
+        restore(consent).await.succeeds();
+        assert_eq!(values(&us, "default").await, old);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_concurrent_values_are_restored_if_the_rule_keeps_them() {
     let data = TempDir::new().unwrap();
     let place = data.path().display().to_string();
@@ -203,12 +228,16 @@ async fn all_concurrent_values_are_restored_if_the_rule_keeps_them() {
     wait_until("us has both", async || values(&us, "carts").await[0].1.len() == 2).await;
     succeeds(&cluster, &["backup", "create", &place]).await;
     let restore = ["backup", "restore", &place, "-n", "carts", "--as", "default"];
-    let printed = succeeds(&cluster, &restore).await;
+    run(&cluster, &restore).await.fails(4, "rule siblings");
+    let printed = succeeds(&cluster, &[&restore[..], &["--accept", "loss"]].concat()).await;
     assert!(printed.contains("key \"both\": of its 2 concurrent values"), "{printed}");
     assert!(!printed.contains("is not empty"), "{printed}");
     for is_repeated in [false, true] {
-        let printed =
-            succeeds(&cluster, &["backup", "restore", &place, "-n", "carts", "--as", "copy"]).await;
+        let printed = succeeds(
+            &cluster,
+            &["backup", "restore", &place, "-n", "carts", "--as", "copy", "--yes"],
+        )
+        .await;
         assert_eq!(printed.contains("warning: namespace `copy` is not empty"), is_repeated);
         let mut restored = values(&us, "copy").await.remove(0).1;
         restored.sort();
@@ -239,7 +268,7 @@ async fn a_new_namespace_gets_the_policy_after_its_values_and_an_existing_one_is
         assert_eq!((after.rule, after.policy), (before.rule, before.policy));
         assert_eq!(us.namespace(name).get("older").await.unwrap().versions[0].expire_time, None);
     }
-    let printed = run("backup restore orders -n orders --as default").await;
+    let printed = run("backup restore orders -n orders --as default --accept loss").await;
     assert!(printed.contains("in the backup: rule json, schema, default TTL;"), "{printed}");
     cluster.stop().await;
 }

@@ -1,5 +1,7 @@
 //! Backups of regions that hold only some namespaces, and where they can be restored.
 
+use std::time::Duration;
+
 use tempfile::TempDir;
 use tombolo_backup::{
     Backup, Begin, PartWriter, Recipients, ShardIndex, Summary, Target, shard_map, shard_order,
@@ -11,7 +13,7 @@ use tombolo_proto::v1::{
     namespace_service_client::NamespaceServiceClient,
 };
 use tombolo_testing::{
-    Cluster, Invocation, US_AND_EU, at_level, channel, random_bytes, values, wait_for_keys,
+    Cluster, Invocation, US_AND_EU, at_level, channel, metric, random_bytes, values, wait_for_keys,
     wait_for_membership, wait_for_namespace, wait_until,
     world::{SHARDS, World, held_by, key_in, marker, reason, with_home},
 };
@@ -116,8 +118,13 @@ async fn a_backup_has_only_what_the_region_holds_and_names_the_rest() {
 
     world.create("orders", pb::Rule::Lww, held_by(&["eu"])).await;
     fill(&eu, "orders", &secret).await;
+    let node = &cluster.nodes[0];
+    let age = async || metric(node, "tombolo_backup_namespace_age_seconds").await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
     let (of_us, printed) = Place::create(cluster, "us").await;
     assert!(printed.contains("lacks namespace `orders`"), "{printed}");
+    let unsaved = age().await;
+    assert!(unsaved >= 10.0, "the backup of us does not count: {unsaved}");
     assert!(printed.contains("backups of eu"), "{printed}");
     assert!(!of_us.contains(&secret).await);
     let (summary, _) = of_us.read().await;
@@ -127,6 +134,7 @@ async fn a_backup_has_only_what_the_region_holds_and_names_the_rest() {
     assert!(verified.contains("lacks namespace `orders`"), "{verified}");
     let (of_eu, printed) = Place::create(cluster, "eu").await;
     assert!(!printed.contains("lacks") && of_eu.contains(&secret).await, "{printed}");
+    wait_until("the backup of eu counts", async || age().await < unsaved).await;
     of_eu.run("verify", &[], cluster, "eu").await.succeeds();
 
     // An earlier program would store the data without its policy.
@@ -276,7 +284,9 @@ async fn a_new_cluster_takes_what_its_region_held_and_has_no_holder_for_the_rest
 
     let new = World::start_with(&[("eu", 1)], |_| {}).await;
     let eu = new.client("eu");
-    let printed = of_eu.run("restore", &[], &new.cluster, "eu").await.reports();
+    of_eu.run("restore", &[], &new.cluster, "eu").await.fails(4, "add --accept loss");
+    assert_eq!(eu.admin().list_namespaces().await.unwrap().len(), 1, "nothing has changed");
+    let printed = of_eu.run("restore", &["--accept", "loss"], &new.cluster, "eu").await.reports();
     assert!(printed.contains("lacks namespace `taxes` (held by us)"), "{printed}");
     assert_eq!(values(&eu, "orders").await.len(), KEYS);
     assert_eq!(regions_of(&eu, "orders").await, (vec!["eu".into()], vec!["eu".into()]));
@@ -290,7 +300,7 @@ async fn a_new_cluster_takes_what_its_region_held_and_has_no_holder_for_the_rest
     new.apply("taxes", held_by(&["eu"])).await;
     let arguments = ["-n", "taxes", "--as", "taxes", "--rehome"];
     of_us.run("restore", &arguments, &new.cluster, "eu").await.succeeds();
-    let repeated = of_eu.run("restore", &[], &new.cluster, "eu").await.reports();
+    let repeated = of_eu.run("restore", &["--yes"], &new.cluster, "eu").await.reports();
     assert!(repeated.contains("nothing was restored"), "{repeated}");
     assert_eq!(values(&eu, "taxes").await.len(), KEYS);
     assert_eq!(values(&eu, "orders").await.len(), 2 * KEYS);

@@ -3,6 +3,7 @@
 
 mod histories;
 mod inputs;
+mod protection;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -141,7 +142,8 @@ async fn a_backup_restores_a_region_and_its_deletions() {
             .await
             .contains(&format!("passing over {}", newest.name()))
     );
-    succeeds(&["restore", &place, newest.name(), "-n", "carts", "--as", "default"], &old).await;
+    succeeds(&["restore", &place, newest.name(), "-n", "carts", "--as", "default", "--yes"], &old)
+        .await;
     let copied = client.namespace("default").get("cart-8").await.expect("read");
     assert_eq!(copied.versions.first().expect("a value").value, "pears");
 

@@ -8,8 +8,10 @@ use tombolo_core::split::ShardMap;
 use tombolo_text::printable;
 
 use super::{
-    cut::store_at_one_cut, export::store_shards, map_of_region, policies, status, verdict,
+    cut::store_at_one_cut, export::store_shards, map_of_region, policies, protection, status,
+    verdict,
 };
+use crate::consent::Consent;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 
@@ -23,17 +25,19 @@ pub(super) struct Create<'a> {
     pub(super) keep: Option<u32>,
     /// When the backup's chain began. An interrupted backup is continued only if it began later.
     pub(super) not_before: Option<SystemTime>,
+    /// `None` if the command has passed the gate before.
+    pub(super) consent: Option<&'a Consent>,
 }
 
 impl Create<'_> {
-    /// Returns the backup, and an exit code that says whether it has all namespaces of the region.
+    /// Returns the backup, and an exit code that says whether it is durable and has all namespaces of the region.
     pub(super) async fn run(
         &self,
         client: &Client,
         mut target: Target,
         io: &mut Io,
     ) -> Result<((String, Summary), Exit), Failure> {
-        let (created, is_whole) = match self.store(client, &mut target, io).await {
+        let (created, fault) = match self.store(client, &mut target, io).await {
             Ok(stored) => stored,
             Err(failure) => {
                 status::report(client, status::failed(self.place, &failure), io).await?;
@@ -42,36 +46,41 @@ impl Create<'_> {
         };
         let (name, summary) = &created;
         verdict::note_missing(summary, io)?;
-        policies::note_plain(summary, io)?;
+        if let Some(fault) = &fault {
+            writeln!(io.err, "error: {}", printable(fault))?;
+        }
+        let is_whole = fault.is_none();
         // The region cannot record it, and it must not silence the alert for old backups.
         if !self.from_survivors {
-            let report = match is_whole {
-                true => status::complete(self.place, name, summary),
-                false => status::failed(
-                    self.place,
-                    &Failure::Other(format!("{name} lacks data of a namespace")),
-                ),
+            let report = match fault {
+                None => status::complete(self.place, name, summary),
+                Some(fault) => status::failed(self.place, &Failure::Other(fault)),
             };
             status::report(client, report, io).await?;
         }
         match self.keep {
             Some(keep) if is_whole => prune(&target, &created, keep, io).await?,
             Some(_) => {
-                writeln!(io.err, "older backups were kept, because this one lacks a namespace")?
+                writeln!(io.err, "older backups were kept, because this one does not count")?
             }
             None => {}
         }
         Ok((created, if is_whole { Exit::Ok } else { Exit::Other }))
     }
 
-    /// Also returns whether the backup has all namespaces of the region.
+    /// Also returns the reason if it does not count as the region's last backup.
     async fn store(
         &self,
         client: &Client,
         target: &mut Target,
         io: &mut Io,
-    ) -> Result<((String, Summary), bool), Failure> {
-        let (begin, map) = describe_region(client, target, &self.recipients).await?;
+    ) -> Result<((String, Summary), Option<String>), Failure> {
+        let cluster = ask_region(client, target).await?;
+        if let Some(consent) = self.consent {
+            protection::check_exposure(&cluster, &self.recipients, consent, io)?;
+        }
+        let volatile = protection::volatile_text(&cluster, target, self.place);
+        let (begin, map) = begin_of(&cluster, &self.recipients);
         // The region's clock may have been set back, but a chain cannot use a backup that seems older.
         if let Some(time) = self.not_before.filter(|&time| target.now() < time) {
             target.set_time(time);
@@ -94,22 +103,23 @@ impl Create<'_> {
                  `tombolo backup verify` names it"
             )?;
         }
-        let is_whole = !is_partial && !policies::is_incomplete(&summary);
-        Ok(((backup.name().to_owned(), summary), is_whole))
+        let name = backup.name().to_owned();
+        let lack = (is_partial || policies::is_incomplete(&summary))
+            .then(|| format!("{name} lacks data of a namespace"));
+        Ok(((name, summary), lack.or(volatile)))
     }
 }
 
 /// Also gives the region's clock to the place.
-pub(super) async fn describe_region(
+pub(super) async fn ask_region(
     client: &Client,
     target: &mut Target,
-    recipients: &Recipients,
-) -> Result<(Begin, ShardMap), Failure> {
+) -> Result<GetClusterResponse, Failure> {
     let cluster = client.cluster().await?;
     if let Some(now) = cluster.time.and_then(|time| time.try_into().ok()) {
         target.set_time(now);
     }
-    Ok(begin_of(&cluster, recipients))
+    Ok(cluster)
 }
 
 pub(super) fn begin_of(cluster: &GetClusterResponse, recipients: &Recipients) -> (Begin, ShardMap) {

@@ -14,9 +14,10 @@ use tombolo_client::Client;
 use tombolo_core::split::ShardMap;
 
 use super::{
-    create::{Create, describe_region},
-    status,
+    create::{Create, ask_region, begin_of},
+    protection, status,
 };
+use crate::consent::Consent;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 
@@ -60,9 +61,19 @@ fn is_final(failure: &Failure) -> bool {
 
 impl Follow<'_> {
     /// Runs until it is interrupted.
-    pub(super) async fn run(&self, mut target: Target, io: &mut Io) -> Result<Infallible, Failure> {
-        let (region, _) = describe_region(self.client, &mut target, &self.recipients).await?;
+    pub(super) async fn run(
+        &self,
+        mut target: Target,
+        consent: &Consent,
+        io: &mut Io,
+    ) -> Result<Infallible, Failure> {
+        let cluster = ask_region(self.client, &mut target).await?;
+        if let Some(text) = protection::volatile_text(&cluster, &target, self.place) {
+            return Err(Failure::Usage(text));
+        }
+        let (region, _) = begin_of(&cluster, &self.recipients);
         check_encryption(self.client, &region).await.map_err(usage_if_refused)?;
+        protection::check_exposure(&cluster, &self.recipients, consent, io)?;
         let shared = Shared { chain: watch::Sender::new(None), based: watch::Sender::default() };
         tokio::select! {
             failure = Box::pin(self.archive_changes(&target, &shared)) => Err(failure),
@@ -159,7 +170,7 @@ impl Follow<'_> {
     }
 
     async fn region(&self) -> Result<(Begin, ShardMap), Failure> {
-        Ok(super::create::begin_of(&self.client.cluster().await?, &self.recipients))
+        Ok(begin_of(&self.client.cluster().await?, &self.recipients))
     }
 
     async fn start<'a>(
@@ -249,6 +260,7 @@ impl Follow<'_> {
             from_survivors: false,
             keep: None,
             not_before: Some(chain.begun()),
+            consent: None,
         };
         let (created, exit) = create.run(self.client, super::open_target(place, io)?, io).await?;
         let (name, summary) = &created;

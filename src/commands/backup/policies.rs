@@ -4,7 +4,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::Write,
     time::Duration,
 };
 
@@ -13,27 +12,12 @@ use tombolo_client::{Client, proto as v1};
 use tombolo_core::Rule;
 use tombolo_text::printable;
 
+use crate::consent::{Consequence, Harm};
 use crate::exit::Failure;
-use crate::io::Io;
 
 /// A new region records its release level shortly after its start.
 const LEVEL_ATTEMPTS: u32 = 40;
 const LEVEL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Warns if namespaces that require encryption are stored without it.
-pub(super) fn note_plain(summary: &Summary, io: &mut Io) -> Result<(), Failure> {
-    let is_plain = |it: &tombolo_backup::Residency| {
-        it.require_encryption && !it.missing && summary.recipients.is_empty()
-    };
-    for (name, _) in summary.policies.iter().filter(|it| is_plain(it.1)) {
-        let name = printable(name);
-        writeln!(
-            io.err,
-            "warning: `{name}` requires encryption, but this backup is not encrypted; use --encrypt-to"
-        )?;
-    }
-    Ok(())
-}
 
 /// Whether a backup lacks a namespace that its region holds.
 pub(super) fn is_incomplete(summary: &Summary) -> bool {
@@ -134,6 +118,8 @@ pub(super) struct Plan {
     pub(super) recorded: Vec<v1::NamespaceCut>,
     /// The namespaces of which nothing is sent.
     pub(super) left_out: BTreeSet<u32>,
+    /// What the operator must accept first.
+    pub(super) harms: Vec<Consequence>,
     /// What the operator must know afterwards.
     pub(super) notes: Vec<String>,
 }
@@ -231,11 +217,11 @@ impl Plan {
         let has_other_home = policy.homes.iter().any(|home| home != region);
         if policy.missing {
             self.left_out.insert(cut.namespace_id);
-            self.notes.push(format!(
-                "warning: the backup lacks namespace `{name}` (held by {holders}), which now has no \
+            self.harms.push(Harm::Loss.of(format!(
+                "the backup lacks namespace `{name}` (held by {holders}), which then has no \
                  holder and refuses requests: give it holders with `tombolo ctl namespace apply`, and \
                  restore a holder's backup with `-n {name} --as {name}`"
-            ));
+            )));
         } else if !rehome && !is_holder(&policy, region) {
             return Err(format!("`{name}` was held by {holders}"));
         } else if !rehome && has_other_home {

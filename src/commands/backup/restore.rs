@@ -23,6 +23,7 @@ use super::{
     policies::{Destination, Policies, wait_for_level},
     shard_of, verdict,
 };
+use crate::consent::Consent;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 
@@ -31,6 +32,7 @@ pub(super) async fn restore_region(
     backup: &Backup<'_>,
     summary: &Summary,
     rehome: bool,
+    consent: &Consent,
     io: &mut Io,
 ) -> Result<Exit, Failure> {
     let admin = client.admin();
@@ -56,13 +58,16 @@ pub(super) async fn restore_region(
         indexes.push((shard, index));
     }
     wait_for_level(client, summary).await?;
-    let plan = policies.plan(
+    let mut plan = policies.plan(
         summary,
         &contents,
         Destination { region: &local.name, has_peers, rehome },
     )?;
-    verdict::note_missing(summary, io)?;
+    verdict::note_missing_namespaces(summary, io)?;
+    verdict::note_partial_commits(summary, io)?;
     verdict::note_deleted(&contents, io)?;
+    plan.harms.extend(verdict::lost_writes(summary).filter(|_| !has_peers));
+    consent.check(&plan.harms, "restored", io)?;
     let mut map = split_like(client, &stored, has_peers, io).await?;
     let mut before = send_to_all(client, &mut map, import_request).await?;
     let incarnation = loop {

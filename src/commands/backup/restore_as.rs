@@ -17,7 +17,7 @@ use tombolo_health::show::counted;
 
 use self::target::TargetNamespace;
 use super::{policies::missing_text, shard_of, verdict};
-use crate::ctl::confirm::confirm_restore;
+use crate::consent::{Consent, Harm};
 use crate::exit::Failure;
 use crate::io::Io;
 
@@ -50,7 +50,7 @@ pub(super) struct RestoreAs<'a> {
     /// The time that `--at` has named.
     pub(super) at: Option<SystemTime>,
     pub(super) rehome: bool,
-    pub(super) yes: bool,
+    pub(super) consent: &'a Consent,
 }
 
 /// Writes the values of a namespace to another one.
@@ -73,15 +73,16 @@ pub(super) async fn restore_namespace(
     };
     let missing = missing
         .or_else(|| contents.is_partial(source).then(|| verdict::deleted_text(&contents, source)));
+    let mut harms = Vec::from_iter(verdict::lost_writes(summary));
     if let Some(text) = &missing {
-        confirm_restore(text, options.yes, io)?;
+        harms.push(Harm::Loss.of(text));
     } else if contents.deleted().any(|deleted| deleted.id == source.id) {
         writeln!(io.err, "this is the `{name}` that was deleted while the backup was made")?;
     }
-    verdict::note_missing_writes(summary, io)?;
+    verdict::note_partial_commits(summary, io)?;
     let definition = contents.definition(source).map_err(Failure::Other)?;
     let target =
-        Box::pin(TargetNamespace::prepare(client, options, source, definition, io)).await?;
+        Box::pin(TargetNamespace::prepare(client, options, source, definition, harms, io)).await?;
     let erasures = erasures_of(client, options, source.id, io).await?;
     let begun = tombolo_backup::begun_at(backup.name()).unwrap_or(summary.completed());
     let made = options.at.map_or([begun, summary.completed()], |time| [time; 2]);

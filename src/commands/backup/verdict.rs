@@ -6,25 +6,35 @@ use tombolo_backup::{Contents, StoredNamespace, Summary};
 use tombolo_text::printable;
 
 use super::policies::missing_text;
+use crate::consent::{Consequence, Harm};
 use crate::exit::Failure;
 use crate::io::Io;
 
+const FROM_SURVIVORS: &str = "this backup was read without a majority, and may lack acknowledged writes, and \
+                              parts of commits over several shards";
+
 /// Names the namespaces that the region did not have, and the writes that the backup may lack.
 pub(super) fn note_missing(summary: &Summary, io: &mut Io) -> Result<(), Failure> {
+    if summary.from_survivors {
+        writeln!(io.err, "warning: {FROM_SURVIVORS}")?;
+    }
+    note_missing_namespaces(summary, io)?;
+    note_partial_commits(summary, io)
+}
+
+pub(super) fn note_missing_namespaces(summary: &Summary, io: &mut Io) -> Result<(), Failure> {
     for text in summary.policies.keys().filter_map(|name| missing_text(summary, name)) {
         writeln!(io.err, "warning: {text}")?;
     }
-    note_missing_writes(summary, io)
+    Ok(())
 }
 
-pub(super) fn note_missing_writes(summary: &Summary, io: &mut Io) -> Result<(), Failure> {
-    if summary.from_survivors {
-        writeln!(
-            io.err,
-            "warning: this backup was read without a majority, and may lack acknowledged writes, and \
-             parts of commits over several shards"
-        )?;
-    }
+/// What a restore of this backup loses, unless other regions supply it.
+pub(super) fn lost_writes(summary: &Summary) -> Option<Consequence> {
+    summary.from_survivors.then(|| Harm::Loss.of(FROM_SURVIVORS))
+}
+
+pub(super) fn note_partial_commits(summary: &Summary, io: &mut Io) -> Result<(), Failure> {
     for origin in &summary.partial_commits_of {
         let (origin, region) = (printable(origin), printable(&summary.region));
         writeln!(

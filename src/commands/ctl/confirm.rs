@@ -73,19 +73,6 @@ pub(crate) fn confirm_named(
     confirm(&format!("This {effect}, and cannot be undone.\nType yes to continue"), "yes", done, io)
 }
 
-/// Warns of a restore that earlier releases have run without a question. Only a user at a terminal must confirm it.
-pub(crate) fn confirm_restore(
-    warning: &str,
-    is_confirmed: bool,
-    io: &mut Io,
-) -> Result<(), Failure> {
-    writeln!(io.err, "warning: {}", tombolo_text::printable(warning))?;
-    if is_confirmed || !is_interactive(io) {
-        return Ok(());
-    }
-    confirm("Type yes to continue", "yes", "restored", io)
-}
-
 /// Whether a person can answer, wherever the output goes.
 pub(crate) const fn is_interactive(io: &Io) -> bool {
     io.input_is_tty

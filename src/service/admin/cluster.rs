@@ -44,6 +44,7 @@ pub struct ClusterApi {
     checks: Arc<Checks>,
     security: Security,
     encryption: Option<Arc<dyn Encryption>>,
+    data_on_disk: bool,
 }
 
 /// How long a change of the nodes waits for the roster of a new region.
@@ -55,7 +56,10 @@ impl ClusterApi {
     /// A service for the region of `nodes`. `checks` determine whether this node is ready, and
     /// `security` has its certificate.
     pub fn new(nodes: Arc<Nodes>, checks: Arc<Checks>, security: Security) -> Self {
-        Self { gateway: Arc::clone(nodes.gateway()), nodes, checks, security, encryption: None }
+        let gateway = Arc::clone(nodes.gateway());
+        let data_on_disk =
+            !tombolo_files::is_in_memory(gateway.shards().catalog_shard().store().store().dir());
+        Self { gateway, nodes, checks, security, encryption: None, data_on_disk }
     }
 
     /// Adds the keys of this node, if it is encrypted.
@@ -151,6 +155,7 @@ impl ClusterApi {
             level: level::of_region(roster.level),
             founding_id: roster.founding_id().unwrap_or_default(),
             incarnation: self.gateway.shards().catalog_shard().own_member().incarnation,
+            data_on_disk: self.data_on_disk,
         }
     }
 

@@ -127,10 +127,7 @@ impl<'a> Chain<'a> {
     /// If the place cannot be read.
     pub async fn all(target: &'a Target) -> Result<Vec<Self>, BackupError> {
         let mut chains = Vec::new();
-        for name in target
-            .folders_where(|name| name.strip_prefix(PREFIX).and_then(begun_at).is_some())
-            .await?
-        {
+        for name in target.folders_where(Self::is_name).await? {
             let folder = Backup::new(target, name.clone());
             let read = async { Ok((folder.read::<Head>(HEAD).await?, folder.read(BASE).await?)) };
             match read.await {
@@ -290,13 +287,7 @@ impl<'a> Chain<'a> {
     /// # Errors
     /// If an object cannot be deleted.
     pub async fn delete(&self) -> Result<(), BackupError> {
-        if let Some(base) = &self.base {
-            match crate::delete_backup(self.target, base).await {
-                Ok(()) | Err(BackupError::NotFound { .. }) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Self::delete_folder(self.target, &self.name).await
+        Self::delete_folders(self.target, &self.folders()).await
     }
 
     async fn delete_folder(target: &Target, name: &str) -> Result<(), BackupError> {
@@ -308,23 +299,48 @@ impl<'a> Chain<'a> {
         target.finish_deletion(name).await
     }
 
-    /// Deletes a backup with the changes that follow it, or a chain by its own name, even a damaged one. Returns the name of the
-    /// chain.
+    /// Whether a folder is that of a chain, and not of a backup.
+    pub fn is_name(name: &str) -> bool {
+        name.strip_prefix(PREFIX).and_then(begun_at).is_some()
+    }
+
+    /// The folders of the backup or chain with this name, even of a damaged one: a backup, and then the changes that
+    /// follow it.
     ///
     /// # Errors
-    /// If there is no such backup, or an object cannot be deleted.
-    pub async fn delete_named(target: &Target, name: &str) -> Result<Option<String>, BackupError> {
+    /// If there is no such backup or chain, or the place cannot be read.
+    pub async fn folders_of(target: &Target, name: &str) -> Result<Vec<String>, BackupError> {
         let is_named =
             |chain: &Chain<'_>| chain.name == name || chain.base.as_deref() == Some(name);
         if let Some(chain) = Chain::all(target).await?.into_iter().find(is_named) {
-            return chain.delete().await.map(|()| Some(chain.name));
+            return Ok(chain.folders());
         }
-        if name.strip_prefix(PREFIX).and_then(begun_at).is_none()
-            || target.objects(name).await?.is_empty()
-        {
-            return crate::delete_backup(target, name).await.map(|()| None);
+        if !Self::is_name(name) || target.objects(name).await?.is_empty() {
+            crate::retention::find_backup(target, name).await?;
         }
-        Self::delete_folder(target, name).await.map(|()| Some(name.to_owned()))
+        Ok(vec![name.to_owned()])
+    }
+
+    fn folders(&self) -> Vec<String> {
+        self.base.iter().chain([&self.name]).cloned().collect()
+    }
+
+    /// Deletes the result of [`folders_of`](Self::folders_of). An interrupted deletion can be repeated.
+    ///
+    /// # Errors
+    /// If an object cannot be deleted.
+    pub async fn delete_folders(target: &Target, folders: &[String]) -> Result<(), BackupError> {
+        for name in folders {
+            if Self::is_name(name) {
+                Self::delete_folder(target, name).await?;
+                continue;
+            }
+            match crate::delete_backup(target, name).await {
+                Ok(()) | Err(BackupError::NotFound { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Whether neither it nor its backup has been deleted. If it has, this deletes the segments that were added meanwhile.

@@ -127,14 +127,13 @@ impl Store for Directory {
                     if_found(File::open(path).and_then(|file| file.sync_all()))?;
                 }
             }
-            sync_ancestors(&folder)?;
-            Ok(is_in_memory(&folder))
+            sync_ancestors(&folder)
         };
-        if self.run(folder, sync).await? {
-            let root = self.root.display();
-            self.notes.add(&format!("warning: {root} is in memory, and is lost at a reboot"));
-        }
-        Ok(())
+        self.run(folder, sync).await
+    }
+
+    fn is_in_memory(&self) -> bool {
+        tombolo_files::is_in_memory(&self.root)
     }
 
     async fn finish_deletion(&self, folder: &str) {
@@ -215,12 +214,6 @@ fn sync_ancestors(folder: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Whether a folder is in tmpfs or ramfs.
-fn is_in_memory(folder: &Path) -> bool {
-    rustix::fs::statfs(folder)
-        .is_ok_and(|it| matches!(i128::from(it.f_type), 0x0102_1994 | 0x8584_58f6))
 }
 
 #[cfg(test)]

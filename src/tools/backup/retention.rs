@@ -117,20 +117,29 @@ async fn is_abandoned(target: &Target, name: &str, now: SystemTime) -> Result<bo
     Ok(age.is_some_and(|age| ABANDONED_AFTER < age))
 }
 
+/// The backup with this name, which may be incomplete.
+pub(crate) async fn find_backup<'a>(
+    target: &'a Target,
+    name: &str,
+) -> Result<Backup<'a>, BackupError> {
+    let backup = Backup::new(target, name.to_owned());
+    // Only a name from the list cannot lead out of the place.
+    let is_backup = target.folders().await?.iter().any(|folder| folder == name)
+        && (backup.has(BEGIN).await? || backup.has(SUMMARY).await?);
+    if !is_backup {
+        let place = target.place().to_owned();
+        return Err(BackupError::NotFound { place, name: name.to_owned() });
+    }
+    Ok(backup)
+}
+
 /// Deletes a backup, which may be incomplete.
 ///
 /// # Errors
 /// If there is none, or an object cannot be deleted. The deletion can then be repeated.
 pub async fn delete_backup(target: &Target, name: &str) -> Result<(), BackupError> {
     let name = name.trim_end_matches('/');
-    let backup = Backup::new(target, name.to_owned());
-    // Only a name from the list cannot lead out of the place.
-    let is_backup = target.folders().await?.iter().any(|it| it == name)
-        && (backup.has(BEGIN).await? || backup.has(SUMMARY).await?);
-    if !is_backup {
-        let place = target.place().to_owned();
-        return Err(BackupError::NotFound { place, name: name.to_owned() });
-    }
+    let backup = find_backup(target, name).await?;
     let mut objects = target.objects(name).await?;
     // Whatever an interruption leaves is incomplete, has no index of a part that is missing, and shows
     // whose it is. The summary was written last, so a backup that is still locked stays complete.

@@ -32,6 +32,11 @@ pub(crate) trait Store: fmt::Debug + Send + Sync {
         Ok(())
     }
 
+    /// Whether a reboot loses the objects.
+    fn is_in_memory(&self) -> bool {
+        false
+    }
+
     /// Frees what remains of a folder whose objects are deleted, or says that it cannot.
     async fn finish_deletion(&self, _folder: &str) {}
 }

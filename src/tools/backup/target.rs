@@ -64,6 +64,11 @@ impl Target {
         self.clock.map_or_else(SystemTime::now, |(time, read)| time + read.elapsed())
     }
 
+    /// Whether a reboot loses the backups.
+    pub fn is_in_memory(&self) -> bool {
+        self.store.is_in_memory()
+    }
+
     pub(crate) fn place(&self) -> &str {
         &self.place
     }

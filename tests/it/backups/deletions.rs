@@ -44,9 +44,10 @@ async fn a_part_of_a_deleted_namespace_is_never_a_success() {
         std::fs::remove_file(folder.join(file)).unwrap();
     }
     client.admin().delete_namespace("accounts", None).await.unwrap();
-    for line in ["backup create", "backup verify", "backup restore -n accounts --as old"] {
+    for line in ["backup create", "backup verify", "backup restore -n accounts --as old --yes"] {
         run(line).await.fails(1, "may have only some");
     }
+    run("backup restore -n accounts --as other").await.fails(4, "may have only some");
     let backups = client.admin().list_regions().await.unwrap().regions.remove(0).backups.unwrap();
     assert!(backups.failed.is_some() && backups.verified.is_none(), "{backups:?}");
     cluster.stop().await;

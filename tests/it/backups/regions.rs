@@ -63,7 +63,8 @@ async fn a_backup_waits_for_a_missing_part_and_warns_only_if_it_cannot_arrive() 
 
     let place = TempDir::new().unwrap();
     eu.admin().pause_link("us").await.unwrap();
-    for line in ["backup create", "backup verify", "backup restore -n accounts --as accounts"] {
+    for line in ["backup create", "backup verify", "backup restore -n accounts --as accounts --yes"]
+    {
         let printed = cluster.command("eu", line).arg(place.path()).await.text();
         assert!(printed.contains(WARNING), "{printed}");
     }

@@ -375,7 +375,19 @@ async fn deleting_the_backup_of_a_running_follower_deletes_its_changes_and_it_be
         place.run("backup list", "-o jsonl").await.rows(),
     );
 
-    place.run("backup delete", backups[0]["name"].as_str().unwrap()).await.succeeds();
+    let name = backups[0]["name"].as_str().unwrap();
+    let chain = old.file_name().unwrap().to_str().unwrap();
+    let preview = place.run("backup delete", &format!("{name} --dry-run")).await.succeeds();
+    assert!(
+        preview.contains(&format!("the backup {name}")) && preview.contains(chain),
+        "{preview}"
+    );
+    for arguments in [name, &format!("{name}/ --yes"), chain] {
+        place.run("backup delete", arguments).await.fails(4, "add --accept loss");
+    }
+    assert_eq!(place.periods().await.len(), 1);
+
+    place.run("backup delete", &format!("{name} --accept loss")).await.succeeds();
     follower.wait_for_output("was deleted; beginning again").await;
     wait_until("there is a new backup", async || place.periods().await.len() == 1).await;
     let time = moment().await;

@@ -49,7 +49,11 @@ async fn documents_are_patched_dumped_loaded_and_restored() {
     succeeds(&world, &format!("backup create {dir}/backup")).await;
     for (name, rule) in [("copy", pb::Rule::Json), ("plain", pb::Rule::Lww)] {
         world.create(name, rule, held_by_all()).await;
-        succeeds(&world, &format!("backup restore {dir}/backup -n {NAME} --as {name}")).await;
+        succeeds(
+            &world,
+            &format!("backup restore {dir}/backup -n {NAME} --as {name} --accept loss"),
+        )
+        .await;
         assert_eq!(content(&world, name).await, expected, "{name}");
     }
 

@@ -160,7 +160,12 @@ async fn schemas_survive_the_loss_of_a_region_and_a_restore_in_another_cluster()
 
     // A copy into another namespace is written like any other value.
     new.create("copy", pb::Rule::Lww, with_schema(held_by_all(), STRICT)).await;
-    shell.refuses("backup restore backups -n orders --as copy", "1 key, which is named").await;
+    shell
+        .refuses(
+            "backup restore backups -n orders --as copy --accept loss",
+            "1 key, which is named",
+        )
+        .await;
     assert_eq!(values(&sa, "copy").await, [(b"c".to_vec(), vec![VALID.into()])]);
     new.stop().await;
 }

@@ -77,8 +77,11 @@ impl Actor<'_> {
                 self.insist(here, &format!("put key {name} -n {name}")).await;
                 let place = self.back_up(&name).await?;
                 self.create_namespace(&format!("{name}-copy"), "").await;
-                self.insist(here, &format!("backup restore {place} -n {name} --as {name}-copy"))
-                    .await;
+                self.insist(
+                    here,
+                    &format!("backup restore {place} -n {name} --as {name}-copy --yes"),
+                )
+                .await;
                 self.expect(here, &format!("get key -n {name}-copy"), &name).await?;
             }
             Operation::Restore => {
@@ -88,7 +91,11 @@ impl Actor<'_> {
                 } else {
                     // No other region has all of its namespaces.
                     let place = self.backup_place(&name);
-                    self.insist(To::Region(last), &format!("backup create {place}")).await;
+                    self.insist(
+                        To::Region(last),
+                        &format!("backup create {place} --accept exposure"),
+                    )
+                    .await;
                     self.pause(0..3000).await;
                     place
                 };
@@ -361,7 +368,8 @@ impl Actor<'_> {
     async fn back_up(&mut self, name: &str) -> anyhow::Result<String> {
         let (cluster, node) = (self.cluster, self.node);
         let place = self.backup_place(name);
-        let (here, create) = (To::Region(&node.region), format!("backup create {place}"));
+        let (here, create) =
+            (To::Region(&node.region), format!("backup create {place} --accept exposure"));
         if cluster.plan.workload != Workload::Bank {
             self.insist(here, &create).await;
             return Ok(place);
@@ -374,7 +382,7 @@ impl Actor<'_> {
         self.insist(here, &create).await;
         self.create_namespace(&copy, "").await;
         // All regions hold the copy, whichever held the bank. The checker decides whether the bank may have been empty.
-        let restore = format!("backup restore {place} -n {NAMESPACE} --as {copy} --rehome");
+        let restore = format!("backup restore {place} -n {NAMESPACE} --as {copy} --rehome --yes");
         self.insist_unless(here, &restore, &["has no data of namespace"]).await;
         let thread = cluster.client_thread(&node.region)?;
         let scan = async |_: &mut Self| {

@@ -92,7 +92,7 @@ impl<'a> Archive<'a> {
         let place = cluster.layout.data_dir.join("backups/followed").display().to_string();
         let nodes =
             Vec::from_iter(cluster.layout.nodes_of(&region).map(|it| it.client.to_string()));
-        let follow = ["backup", "follow", &place, "--interval=1s"];
+        let follow = ["backup", "follow", &place, "--interval=1s", "--accept=exposure"];
         let (program, arguments) = cluster.command_line(&region, nodes.join(","), &follow)?;
         let (name, log) = (FOLLOWER.to_owned(), Self::log_path(cluster));
         let spec = ProcessSpec { name, program, arguments, log, worker_threads: Some(1) };

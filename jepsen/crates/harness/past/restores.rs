@@ -13,7 +13,9 @@ impl Past {
     /// Backs up a region, and returns the place of the backup.
     pub(super) async fn back_up(&self, region: &str, name: &str) -> anyhow::Result<String> {
         let place = self.cluster.layout.data_dir.join("backups").join(name).display().to_string();
-        self.cluster.run(self.host(region)?, &["backup", "create", &place]).await?;
+        self.cluster
+            .run(self.host(region)?, &["backup", "create", &place, "--accept=exposure"])
+            .await?;
         Ok(place)
     }
 

@@ -11,7 +11,8 @@ use tombolo_core::Rule;
 
 use super::RestoreAs;
 use crate::backup::{TIMEOUT, policies::check_copy};
-use crate::ctl::{confirm::confirm_restore, waiting::Waiting};
+use crate::consent::{Consequence, Harm};
+use crate::ctl::waiting::Waiting;
 use crate::exit::Failure;
 use crate::io::Io;
 
@@ -25,18 +26,19 @@ pub(super) struct TargetNamespace {
 }
 
 impl TargetNamespace {
-    /// `definition` is that of `source`.
+    /// `definition` is that of `source`. Nothing changes unless the user accepts `harms`, and those that this adds.
     pub(super) async fn prepare(
         client: &Client,
         options: &RestoreAs<'_>,
         source: &StoredNamespace,
         definition: v1::Namespace,
+        mut harms: Vec<Consequence>,
         io: &mut Io,
     ) -> Result<Self, Failure> {
-        let RestoreAs { name, new, region, rehome, yes, .. } = *options;
+        let RestoreAs { name, new, region, rehome, consent, .. } = *options;
         let existing = match client.admin().get_namespace(new).await {
             Err(error) if error.reason() == Some("NAMESPACE_NOT_FOUND") => {
-                let pending = create(client, options, definition, io).await?;
+                let pending = create(client, options, definition, harms, io).await?;
                 let may_read = has_keys(client, new, source.rule).await?.is_some();
                 return Ok(Self { rule: source.rule, may_read, pending });
             }
@@ -44,19 +46,29 @@ impl TargetNamespace {
         };
         check_copy(source, &existing, region, rehome)?;
         let rule = check_rule(source.rule, &existing)?;
-        let mut warnings = Vec::new();
         let has_keys = has_keys(client, new, rule).await?;
-        if has_keys == Some(true) {
-            warnings.push(format!("namespace `{new}` is not empty: the values in the backup replace newer values of the same keys"));
+        if has_keys != Some(false) {
+            let state = match has_keys {
+                Some(_) => "is not empty",
+                None => "may have keys, which this user may not read",
+            };
+            harms.push(Harm::Overwrite.of(format!(
+                "namespace `{new}` {state}: the values in the backup replace newer values of the same keys, and bring deleted keys back"
+            )));
+        }
+        if has_keys.is_none() && source.rule == Rule::Siblings {
+            harms.push(Harm::Loss.of(
+                "without the grant to read, a key gets only the newest of its concurrent values",
+            ));
         }
         let lost = lost_settings(source.rule, definition, existing).join(", ");
         if !lost.is_empty() {
-            warnings.push(format!(
+            harms.push(Harm::Loss.of(format!(
                 "namespace `{new}` lacks these settings of `{name}` in the backup: {lost}; to restore them, \
                  name a namespace that does not exist, or delete the one that an interrupted restore has left"
-            ));
+            )));
         }
-        warnings.iter().try_for_each(|warning| confirm_restore(warning, yes, io))?;
+        consent.check(&harms, "restored", io)?;
         Ok(Self { rule, may_read: has_keys.is_some(), pending: None })
     }
 
@@ -81,9 +93,10 @@ async fn create(
     client: &Client,
     options: &RestoreAs<'_>,
     definition: v1::Namespace,
+    mut harms: Vec<Consequence>,
     io: &mut Io,
 ) -> Result<Option<v1::Namespace>, Failure> {
-    let RestoreAs { name, new, region, rehome, .. } = *options;
+    let RestoreAs { name, new, region, rehome, consent, .. } = *options;
     let mut wanted = v1::Namespace { name: new.to_owned(), ..definition };
     if let Some(policy) = &mut wanted.policy {
         if rehome {
@@ -99,10 +112,11 @@ async fn create(
             [("schema", &mut policy.schema), ("merge function", &mut policy.merge)]
         {
             if file.take_if(|file| file.content.is_empty()).is_some() {
-                writeln!(io.err, "warning: the backup lacks the {setting} of `{name}`")?;
+                harms.push(Harm::Loss.of(format!("the backup lacks the {setting} of `{name}`")));
             }
         }
     }
+    consent.check(&harms, "restored", io)?;
     let first =
         v1::Namespace { policy: wanted.policy.as_ref().and_then(placement), ..wanted.clone() };
     let advice = match first.policy.is_some() && !rehome {
