@@ -617,12 +617,37 @@ fn other_machines_can_connect_only_with_tls_or_if_that_is_intended() {
         "{errors:?}"
     );
     assert!(load(&[http, "insecure=true"]).is_ok());
-    assert!(load(&[http, files[0], files[1], files[2]]).is_ok());
     let errors = errors_with(&[http, files[0], files[1], files[2], "tls.mode=prefer"]);
     assert!(errors[0].contains("without TLS"), "a migration must be intended: {errors:?}");
     assert!(load(&["listen.http=[::1]:7104", "listen.raft=localhost:7102"]).is_ok());
     let errors = errors_with(&[files[0]]);
     assert!(errors[0].contains("tls.cert: missing, although [tls] has other files"), "{errors:?}");
+}
+
+#[test]
+fn other_machines_can_connect_only_with_access_control_and_a_key_or_if_that_is_intended() {
+    let load = |settings: &[&str]| {
+        let tls = ["tls.ca=ca", "tls.cert=cert", "tls.key=key"];
+        let loaded = ConfigFile::new(MINIMAL).load(&[], &[&tls[..], settings].concat());
+        loaded.map(drop).map_err(|error| error.to_string())
+    };
+    let [key, admins] = ["cluster_key_file=key", "access.admins=[\"admin\"]"];
+    assert_eq!(load(&[]), Ok(()), "loopback needs neither");
+    for port in ["client", "raft", "link", "http"] {
+        let exposed = &*format!("listen.{port}=0.0.0.0:7000");
+        for (settings, problem) in [
+            (&[exposed][..], "0.0.0.0:7000 without access control and without a cluster key;"),
+            (&[exposed, key], "0.0.0.0:7000 without access control;"),
+            (&[exposed, admins], "access control needs a cluster_key"),
+            (&[exposed, key, admins, "cluster_key_mode=prefer"], "accept forged tokens"),
+        ] {
+            let error = load(settings).unwrap_err();
+            assert!(error.contains(problem), "{error}");
+        }
+        assert_eq!(load(&[exposed, key, admins]), Ok(()));
+        assert_eq!(load(&[exposed, "insecure=true"]), Ok(()));
+        assert_eq!(load(&[exposed, "insecure=true", key, "cluster_key_mode=accept"]), Ok(()));
+    }
 }
 
 #[test]

@@ -82,7 +82,7 @@ settings! {
         pub join: bool = Kind::Bool.with_default(false),
         /// Raft address of a node whose region this one joins at its first start, instead of creating one.
         pub join_at: Option<String> = Kind::Address.optional("none", "10.0.0.1:7102"),
-        /// Whether other machines may connect without TLS: everyone who reaches a port can then read and change all data.
+        /// Whether other machines may connect although TLS, access control or the cluster key is missing: everyone who reaches a port can then read and change all data.
         pub insecure: bool = Kind::Bool.with_default(false),
         /// Host at which other machines reach this node. Only without [[nodes]], which has addresses.
         pub advertise: Option<String> = HOST.optional("the host of each listen address", "node-1.example.com"),

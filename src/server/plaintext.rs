@@ -20,10 +20,9 @@ pub(crate) fn is_permitted(data_dir: &Path) -> bool {
     data_dir.join(FILE).exists() || tombolo_storage::has_format_5(&data_dir.join("data"))
 }
 
-/// The keys and addresses of the ports that other machines can reach without TLS, unless that is
-/// intended.
+/// The keys and addresses of the ports that other machines can reach, unless `insecure` is set.
 pub(crate) fn exposed_ports(config: &Config) -> Vec<(&'static str, &str)> {
-    if config.insecure || config.tls.is_required() {
+    if config.insecure {
         return Vec::new();
     }
     config.listen.ports().into_iter().filter(|(_, address)| !is_loopback(address)).collect()
@@ -44,7 +43,7 @@ pub(crate) fn keep_permission(config: &Config) -> anyhow::Result<()> {
     };
     record().with_context(|| format!("cannot write {}", path.display()))?;
     let addresses: Vec<&str> = exposed_ports(config).iter().map(|(_, address)| *address).collect();
-    if !addresses.is_empty() {
+    if !addresses.is_empty() && !config.tls.is_required() {
         tracing::warn!(
             addresses = addresses.join(", "),
             "INSECURE: other machines can connect without TLS, and read and change all data; this is \

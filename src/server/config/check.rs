@@ -107,8 +107,7 @@ pub(super) fn relations(config: &Config, origin: &dyn Fn(&str) -> Option<Origin>
     check_home_region(config, &mut report);
     check_cluster_keys(config, &mut report);
     let mut add = |key: &str, problem: String, action: &str| report.add(key, problem, action);
-    let has_key = has_key_value(config) || config.cluster_key_file.is_some();
-    config.access.check(has_key, config.tls.is_required(), &mut add);
+    config.access.check(has_key(config), config.tls.is_required(), &mut add);
     config.raft.check(&mut add);
     config.raft_log.check(&mut add);
     config.storage.check(&config.data_dir, &mut add);
@@ -244,6 +243,10 @@ fn check_home_region(config: &Config, report: &mut Report<'_>) {
     }
 }
 
+fn has_key(config: &Config) -> bool {
+    has_key_value(config) || config.cluster_key_file.is_some()
+}
+
 /// Whether `cluster_key` is set, or the data directory has its value.
 fn has_key_value(config: &Config) -> bool {
     config.cluster_key.is_some()
@@ -270,7 +273,7 @@ fn check_cluster_keys(config: &Config, report: &mut Report<'_>) {
         return;
     }
     let mut add = |problem, action| report.add("cluster_key_mode", problem, action);
-    if config.cluster_key_file.is_none() && !has_key_value(config) {
+    if !has_key(config) {
         add("the cluster has no key yet", "set cluster_key_file, too");
     }
     if config.accepted_cluster_key.is_some() {
@@ -284,22 +287,39 @@ fn check_cluster_keys(config: &Config, report: &mut Report<'_>) {
     }
 }
 
-/// Checks that only TLS is used on ports that other machines can reach, unless that is intended.
+/// Checks that ports that other machines can reach have TLS, access control and a cluster key, unless `insecure` is set.
 fn check_exposure(config: &Config, report: &mut Report<'_>) {
+    const INSECURE: &str =
+        "insecure = true if everyone in this network may read and change all data";
     let exposed = plaintext::exposed_ports(config);
-    if let Some((key, _)) = exposed.first()
-        && !plaintext::is_permitted(&config.data_dir)
-    {
-        let addresses: Vec<&str> = exposed.iter().map(|(_, address)| *address).collect();
+    let Some((key, _)) = exposed.first() else { return };
+    let addresses = Vec::from_iter(exposed.iter().map(|(_, address)| *address)).join(", ");
+    let (lacking, remedy) = if !config.tls.is_required() {
+        if plaintext::is_permitted(&config.data_dir) {
+            return;
+        }
         let remedy = if config.tls.cert.is_some() {
-            "set tls.mode = \"require\", or insecure = true until all clients and nodes use TLS"
+            "set insecure = true until all nodes require TLS and have access control".to_owned()
         } else {
-            "set tls.ca, tls.cert and tls.key (`tombolo cert create` makes the files), or \
-             insecure = true if everyone in this network may read and change all data"
+            format!(
+                "set tls.ca, tls.cert and tls.key (`tombolo cert create` makes the files), \
+                 cluster_key_file and access.admins, or {INSECURE}"
+            )
         };
-        let problem = format!("other machines can connect to {} without TLS", addresses.join(", "));
-        report.add(key, problem, remedy);
-    }
+        ("TLS", remedy)
+    } else if !config.access.admins.is_empty() {
+        // Access control is refused without a cluster key.
+        return;
+    } else if has_key(config) {
+        ("access control", format!("name an administrator in access.admins, or set {INSECURE}"))
+    } else {
+        let remedy = format!(
+            "set cluster_key_file and access.admins (for a running cluster, see \
+             docs/operate/secure.md), or {INSECURE}"
+        );
+        ("access control and without a cluster key", remedy)
+    };
+    report.add(key, format!("other machines can connect to {addresses} without {lacking}"), remedy);
 }
 
 /// Checks that requests and batches fit into a log entry, which has at most a quarter of a segment.

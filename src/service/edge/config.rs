@@ -29,7 +29,8 @@ settings! {
     /// Section `[access]`.
     pub struct AccessConfig {
         /// Users with a certificate who may do everything, also create users and roles. Without any,
-        /// access control is off, and everyone who reaches this node may do everything.
+        /// access control is off, and everyone who reaches this node may do everything; other
+        /// machines may then connect only with insecure = true.
         pub admins: Vec<String> = Kind::Names.with_default(Vec::<String>::new()),
     }
 }

@@ -17,6 +17,9 @@
     {{- fail (printf "settings: the chart decides `%s`; remove it, and see docs/reference/helm.md#settings for the value that replaces it" $key) }}
   {{- end }}
 {{- end }}
+{{- if and (hasKey .settings "access.admins") (empty (get .settings "access.admins")) }}
+  {{- fail "settings: a node that other pods can reach needs access control; name a user in `access.admins`, or remove that setting" }}
+{{- end }}
 {{- /* Other Kubernetes clusters cannot resolve the names that nodes report. The wait lets Services notice that a pod stops. */}}
 {{- $defaults := dict "access.admins" (list "admin") "replication.learn_addresses" false "drain.initial_wait" "5s" }}
 {{- range $key, $value := mergeOverwrite $defaults .settings $own }}
