@@ -24,11 +24,12 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::reply::{JSON, with_type};
 
-/// The reasons of the errors that this crate creates. The first five are also those of the service.
+/// The reasons of the errors that this crate creates. The first six are also those of the service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
     RequestInvalid,
     MessageTooLarge,
+    BatchTooLarge,
     TooManyElements,
     Overloaded,
     Deadline,
@@ -50,6 +51,7 @@ impl Refusal {
         match self {
             Self::RequestInvalid => ("REQUEST_INVALID", Code::InvalidArgument),
             Self::MessageTooLarge => ("MESSAGE_TOO_LARGE", Code::InvalidArgument),
+            Self::BatchTooLarge => ("BATCH_TOO_LARGE", Code::InvalidArgument),
             Self::TooManyElements => ("TOO_MANY_ELEMENTS", Code::FailedPrecondition),
             Self::Overloaded => ("OVERLOADED", Code::ResourceExhausted),
             Self::Deadline => ("DEADLINE", Code::DeadlineExceeded),

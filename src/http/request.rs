@@ -22,7 +22,7 @@ use tonic::Status;
 use crate::{
     Shared, body,
     call::{self, offload},
-    error::{WriteAttempt, invalid},
+    error::{Refusal, WriteAttempt, invalid},
     events::{self, LAST_EVENT_ID},
     reply::{ABSENT, EVENTS, Format, LINES, SESSION, accepts},
     request_id,
@@ -170,8 +170,8 @@ impl Input {
     fn build(&self, body: Bytes) -> Result<Bytes, Status> {
         let mut message = DynamicMessage::new(self.route.rpc.input());
         // The path comes after the body, because a zero in it would count as not set.
-        self.add_body(&mut message, body)
-            .and_then(|()| self.add_query(&mut message))
+        self.add_body(&mut message, body)?;
+        self.add_query(&mut message)
             .and_then(|()| self.add_path(&mut message))
             .and_then(|()| self.add_headers(&mut message))
             .and_then(|()| self.add_request_id(&mut message))
@@ -189,20 +189,23 @@ impl Input {
         Ok(call::frame(&message))
     }
 
-    fn add_body(&self, message: &mut DynamicMessage, body: Bytes) -> Result<(), String> {
+    fn add_body(&self, message: &mut DynamicMessage, body: Bytes) -> Result<(), Status> {
         if self.route.shape == Shape::Put {
-            assign_text(message, "value.data", &body)
+            assign_text(message, "value.data", &body).map_err(invalid)
         } else if self.route.shape == Shape::Patch {
             let action = Some(pb::operation::Action::MergePatch(body));
             let operations = vec![pb::Operation { action, ..Default::default() }];
             let request = pb::MutateRequest { operations, ..Default::default() };
-            message.transcode_from(&request).map_err(|error| error.to_string())
+            message.transcode_from(&request).map_err(|error| invalid(error.to_string()))
         } else if body.trim_ascii().is_empty() {
             Ok(())
         } else if self.route.has_json_body() {
-            tombolo_json::merge(message, &body)
+            tombolo_json::merge(message, &body).map_err(|error| match error.has_too_many_parts {
+                true => Refusal::BatchTooLarge.status(error),
+                false => invalid(error),
+            })
         } else {
-            Err(format!("a {} has no body; use query parameters", self.route.method))
+            Err(invalid(format!("a {} has no body; use query parameters", self.route.method)))
         }
     }
 

@@ -19,6 +19,7 @@ use tombolo_edge::{
     gzip::GzipService,
     memory::{Arrival, Uncounted, with_stream},
     methods::MULTIPLEX,
+    parts::limit_parts,
     trace::TraceLayer,
 };
 use tombolo_memory::{Pools, Reply};
@@ -109,6 +110,7 @@ impl ClientRouter {
         let layers = ServiceBuilder::new()
             .layer(AccessLayer { access, auditor: Arc::clone(&auditor), tasks: Arc::new(tasks) })
             .layer_fn(|inner| GzipService { message_bytes_max, inner })
+            .map_request(limit_parts)
             .layer(TraceLayer(tracer))
             .layer(AuditLayer(auditor))
             .layer_fn(|inner| AdmissionService { admission: Arc::clone(&admission), inner })

@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use prost::Message as _;
 use prost_types::FileDescriptorProto;
-use tombolo_proto::v1::{self as pb, namespace_service_client::NamespaceServiceClient};
+use tombolo_proto::v1::{
+    self as pb, kv_service_client::KvServiceClient,
+    namespace_service_client::NamespaceServiceClient,
+};
 use tombolo_service::reason::Reason;
 use tombolo_testing::{Home, Process, block_until, server_ports};
 use tonic::{
@@ -107,4 +110,45 @@ async fn every_service_accepts_gzip() {
     let refused = call::<_, ()>(with(CompressionEncoding::Zstd), others[2], ()).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unimplemented);
     assert_eq!(refused.metadata().get("grpc-accept-encoding").unwrap(), "gzip,identity");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_with_too_many_parts_or_levels_is_refused_on_every_path() {
+    let home = Home::new();
+    let (_server, channel) = start(&home).await;
+    let plain = KvServiceClient::new(channel);
+    let commit = |count| pb::CommitRequest {
+        namespace: "default".into(),
+        writes: vec![pb::Write::default(); count],
+        ..Default::default()
+    };
+    let frame = |count| {
+        let request = Some(pb::multiplexed_call::Request::Commit(commit(count)));
+        pb::MultiplexRequest { calls: vec![pb::MultiplexedCall { request, ..Default::default() }] }
+    };
+    for mut kv in [plain.clone(), plain.clone().send_compressed(CompressionEncoding::Gzip)] {
+        let single = kv.commit(commit(40_000)).await.unwrap_err();
+        let mut first_reply = async |count| {
+            kv.multiplex(tokio_stream::once(frame(count))).await?.get_mut().message().await
+        };
+        for refused in [single, first_reply(40_000).await.unwrap_err()] {
+            assert_eq!(Reason::of(&refused), Some(Reason::BatchTooLarge), "{refused}");
+            assert!(refused.message().contains("more than 32768 list entries"), "{refused}");
+        }
+        // Below that limit, only the call fails, and the stream goes on.
+        let reply = first_reply(8000).await.unwrap().unwrap().replies.remove(0).response;
+        assert!(matches!(reply, Some(pb::multiplexed_reply::Response::Failed(_))), "{reply:?}");
+    }
+
+    let nest = |value, _| {
+        let fields = vec![pb::MapField { value, ..Default::default() }];
+        Some(pb::Value {
+            kind: Some(pb::value::Kind::Map(pb::MapValue { fields })),
+            ..Default::default()
+        })
+    };
+    let deep = pb::PutRequest { value: (0..34).fold(None, nest), ..Default::default() };
+    let refused = plain.clone().put(deep).await.unwrap_err();
+    assert_eq!(Reason::of(&refused), Some(Reason::RequestInvalid), "{refused}");
+    assert!(refused.message().contains("recursion limit"), "{refused}");
 }

@@ -579,6 +579,9 @@ impl RegionService for RegionApi {
             (row.namespace.clone(), row.key.clone(), dot)
         });
         reviews.dedup();
+        // One request must be able to dismiss them all.
+        let more = more || row_limit(u32::MAX) < reviews.len();
+        reviews.truncate(row_limit(u32::MAX));
         let all = pb::ListReviewsResponse { reviews, unreachable, more };
         Ok(Response::new(ReplyLimit::of(&request).apply(all)))
     }

@@ -24,6 +24,7 @@ pub mod memory;
 pub mod methods;
 pub mod metrics;
 pub mod pages;
+pub mod parts;
 pub mod reason;
 pub mod replicated;
 pub mod reply_limit;

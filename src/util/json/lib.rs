@@ -20,6 +20,7 @@
 //! Not here: routes and headers (`tombolo-http`).
 
 mod form;
+mod limits;
 mod read;
 mod scalar;
 mod schema;
@@ -32,7 +33,8 @@ use std::sync::LazyLock;
 use prost_reflect::DescriptorPool;
 
 pub use form::{base64, text_or_base64, unbase64};
-pub use read::merge;
+pub use limits::{PARTS_MAX, has_parts, parts_max, too_many_parts};
+pub use read::{JsonError, merge};
 pub use scalar::{assign, assign_text, parse_switch};
 pub use schema::{Direction, Schemas, comment};
 pub use write::{Json, Style, Styled};

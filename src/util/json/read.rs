@@ -7,28 +7,49 @@ use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visi
 
 use crate::{
     form::{find_field, object_of},
+    limits::{has_parts, parts_max, too_many_parts},
     scalar::{
         DEPTH_MAX, assign, check_alternatives, expected, from_number, from_text, mask_paths,
         shortened, too_deep, unknown,
     },
 };
 
-/// Values in one document. Each takes far more memory than the three bytes of `{},`.
-const VALUES_MAX: usize = 1 << 18;
+/// Why a document was refused.
+#[derive(Debug)]
+pub struct JsonError {
+    /// The field, the problem and its position.
+    pub problem: String,
+    pub has_too_many_parts: bool,
+}
+
+impl Display for JsonError {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.problem)
+    }
+}
+
+impl From<JsonError> for String {
+    fn from(error: JsonError) -> Self {
+        error.problem
+    }
+}
 
 /// Adds the fields of a JSON object to `message`.
 ///
 /// # Errors
-/// The field, the problem and its position. `message` may then have some of the fields.
-pub fn merge(message: &mut DynamicMessage, json: &[u8]) -> Result<(), String> {
+/// If the document is invalid or too large. `message` may then have some of the fields.
+pub fn merge(message: &mut DynamicMessage, json: &[u8]) -> Result<(), JsonError> {
     let json = json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json);
     let mut input = serde_json::Deserializer::from_slice(json);
-    let mut state = State::default();
+    let mut state = State { parts_max: parts_max(&message.descriptor()), ..State::default() };
     let result = Reader { state: &mut state, message, place: Place::Root }.deserialize(&mut input);
-    result.and_then(|()| input.end()).map_err(|error| match state.path.is_empty() {
-        _ if !error.is_data() => format!("the body is not JSON: {error}"),
-        true => error.to_string(),
-        false => format!("`{}`: {error}", state.path.trim_start_matches('.')),
+    result.and_then(|()| input.end()).map_err(|error| JsonError {
+        problem: match state.path.is_empty() {
+            _ if !error.is_data() => format!("the body is not JSON: {error}"),
+            true => error.to_string(),
+            false => format!("`{}`: {error}", state.path.trim_start_matches('.')),
+        },
+        has_too_many_parts: state.parts_max < state.parts,
     })
 }
 
@@ -37,7 +58,18 @@ struct State {
     /// Of the value that is being read, as in `.writes[2].key`. An error leaves it as it is.
     path: String,
     depth: usize,
-    values: usize,
+    parts: usize,
+    parts_max: usize,
+}
+
+impl State {
+    fn count<E: Error>(&mut self, parts: usize) -> Result<(), E> {
+        self.parts += parts;
+        if self.parts_max < self.parts {
+            return Err(E::custom(too_many_parts(self.parts_max)));
+        }
+        Ok(())
+    }
 }
 
 /// What the next JSON value is for a message.
@@ -62,10 +94,12 @@ impl<'de> DeserializeSeed<'de> for Reader<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<(), D::Error> {
-        self.state.values += 1;
-        if VALUES_MAX < self.state.values {
-            return Err(Error::custom(format!("the body has more than {VALUES_MAX} values")));
-        }
+        let is_part = match self.place {
+            Place::Root => false,
+            Place::Field(field, _) => !field.is_list() && !field.is_map() && has_parts(field),
+            Place::Element(..) => true,
+        };
+        self.state.count::<D::Error>(is_part.into())?;
         input.deserialize_any(self)
     }
 }
@@ -142,7 +176,7 @@ impl<'de> Visitor<'de> for Reader<'_> {
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
         let (field, is_base64) = self.single()?;
         // A body can repeat a mask.
-        self.state.values += mask_paths(field, text);
+        self.state.count::<E>(mask_paths(field, text))?;
         let value = from_text(field, is_base64, text);
         value.and_then(|value| assign(self.message, field, value)).map_err(E::custom)
     }

@@ -22,7 +22,7 @@ fn rewritten(name: &str, json: &str) -> String {
 }
 
 fn problem(name: &str, json: &str) -> String {
-    merge(&mut empty(name), json.as_bytes()).unwrap_err()
+    merge(&mut empty(name), json.as_bytes()).unwrap_err().problem
 }
 
 #[test]
@@ -101,11 +101,16 @@ fn errors_name_the_field_and_not_its_value() {
 }
 
 #[test]
-fn depth_and_number_of_values_are_limited() {
+fn depth_and_number_of_parts_are_limited() {
     let deep = r#"{"map":{"fields":[{"value":"#.repeat(10_000);
     assert!(problem("Value", &deep).starts_with("objects are nested more than 32 deep"));
-    let wide = format!(r#"{{"writes":[{}{{}}]}}"#, "{},".repeat(1 << 18));
-    assert!(problem("CommitRequest", &wide).contains("more than 262144 values"));
+    let commit = |last: &str| {
+        let writes = r#"{"key":"k","delete":{}},"#.repeat(crate::PARTS_MAX / 2 - 1);
+        merge(&mut empty("CommitRequest"), format!(r#"{{"writes":[{writes}{last}]}}"#).as_bytes())
+    };
+    commit("{},{}").unwrap();
+    assert!(commit("{},{},{}").unwrap_err().has_too_many_parts);
+    assert!(!commit("{},7").unwrap_err().has_too_many_parts);
     let long = format!(r#"{{"{}":1}}"#, "é".repeat(10_000));
     assert!(problem("Absent", &long).len() < 300);
 }
@@ -175,7 +180,7 @@ fn the_paths_of_field_masks_are_limited() {
     assert!(problem(UPDATE, &format!("{{{}}}", mask(257))).contains("at most 256 paths"));
     assert!(assign_text(&mut empty(UPDATE), "updateMask", "a,".repeat(257).as_bytes()).is_err());
     let repeated = format!("{{{}}}", vec![mask(256); 1100].join(","));
-    assert!(problem(UPDATE, &repeated).contains("more than 262144 values"));
+    assert!(problem(UPDATE, &repeated).contains("more than 32768 list entries"));
 }
 
 fn styled(name: &str, json: &str, style: Style, fields: &str) -> serde_json::Result<String> {
