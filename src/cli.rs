@@ -191,13 +191,13 @@ pub fn main() -> ExitCode {
             tombolo_demo::run(args, &mut LineWriter::new(pipes.messages())).await
         }),
         Command::Drill(args) => {
-            run(pipes, async { tombolo_demo::drill::run(args, &mut std::io::stdout()).await })
+            run(pipes, async { tombolo_demo::drill::run(args, &mut pipes.data()).await })
         }
         Command::Bench(args) => run(pipes, async {
             if let Err(error) = args.check() {
                 return Ok(refuse(&error));
             }
-            tombolo_bench::run(args, &mut std::io::stdout()).await?;
+            tombolo_bench::run(args, &mut pipes.data()).await?;
             Ok(ExitCode::SUCCESS)
         }),
         Command::Data(command) => {
@@ -268,7 +268,7 @@ fn fail(message: &str, code: ExitCode) -> ExitCode {
 }
 
 fn print(text: &str) -> ExitCode {
-    match std::io::stdout().write_all(text.as_bytes()) {
+    match Pipes::default().data().write_all(text.as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }

@@ -422,7 +422,9 @@ pub(crate) fn json(
         Format::Json => serde_json::to_string_pretty(value),
         Format::Jsonl | Format::Table | Format::Raw => serde_json::to_string(value),
     };
-    writeln!(out, "{}", text.map_err(std::io::Error::other)?)
+    let line = text.map_err(std::io::Error::other)? + "\n";
+    // Also in a pipe, which often ends at a terminal, as with `head`.
+    out.write_all(&crate::pipes::without_controls(line.as_bytes()))
 }
 
 /// Prints a list: one document for `json`, else one object per line.

@@ -2,9 +2,13 @@
 //!
 //! A read or write of a pipe waits for the other end, and cannot be cancelled. So a thread does it.
 //! The command waits for that thread without a limit before a signal, and for a short time after it.
+//!
+//! Invariant: no control character reaches standard error, or a standard output that is a terminal.
+
+mod terminal;
 
 use std::{
-    io::{self, Read, Write},
+    io::{self, IsTerminal as _, Read, Write},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -15,6 +19,8 @@ use std::{
 
 use futures::future::select_all;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+
+pub(crate) use self::terminal::without_controls;
 
 /// How long a command waits for each stream after a signal, in total.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -56,7 +62,7 @@ impl Pipes {
     }
 
     /// Standard output, for data: a write that is given up fails, and so does every later call.
-    pub(crate) fn data(&self) -> impl Write + Send + use<> {
+    pub fn data(&self) -> impl Write + Send + use<> {
         Output { worker: self.worker(), write: write_to_stdout, is_optional: false }
     }
 
@@ -67,7 +73,7 @@ impl Pipes {
 
     /// Standard error: a write that is given up counts as done.
     pub fn errors(&self) -> impl Write + Send + use<> {
-        let write = |bytes: &[u8]| io::stderr().write_all(bytes);
+        let write = |bytes: &[u8]| io::stderr().write_all(&without_controls(bytes));
         Output { worker: self.worker(), write, is_optional: true }
     }
 
@@ -83,7 +89,8 @@ impl Pipes {
 
 fn write_to_stdout(bytes: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    out.write_all(bytes)?;
+    let shown = if out.is_terminal() { without_controls(bytes) } else { bytes.into() };
+    out.write_all(&shown)?;
     out.flush()
 }
 

@@ -59,6 +59,29 @@ mod real_time {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn no_control_character_of_a_value_reaches_a_terminal() {
+        const VALUE: &str = "a\u{9b}2J\x1b[2Jb";
+        let (_dir, server, client) = start().await;
+        client.namespace("default").put("note", VALUE).await.unwrap();
+        for line in ["get note", "get note -o raw", "scan -o json", "dump", "dump --format csv"] {
+            let (code, screen) = run_on_terminal(&server.address(), line, "").await;
+            assert!(code == 0 && screen.contains("[2Jb"), "{line}: {screen:?}");
+            assert!(
+                !screen.contains("\x1b[2Jb") && !screen.contains('\u{9b}'),
+                "{line}: {screen:?}"
+            );
+        }
+        assert_eq!(server.command("get note").await.succeeds(), VALUE, "a pipe gets the value");
+        assert!(server.command("scan").await.succeeds().contains(r"a\u009b2J\u001b[2Jb"));
+        let refused = server.command("get note -o json -n a\u{9b}").await;
+        assert!(
+            refused.err.contains("reason") && !refused.err.contains('\u{9b}'),
+            "{}",
+            refused.err
+        );
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn lock_passes_on_a_growing_number_signals_and_exit_codes() {
         let (_dir, server, _) = start().await;
         // Each of these fails unless the one before has released the lock.
