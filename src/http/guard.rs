@@ -1,4 +1,4 @@
-//! Keeps web pages of other sites away from the API, and applies `api.http`.
+//! Keeps web pages of other sites away from the port, and applies `api.http`.
 //!
 //! A browser lends its place in the network, and its client certificate, to any page. The checks of
 //! `Host` (against DNS rebinding), `Origin` and `Content-Type` make it refuse that for this port.
@@ -34,17 +34,8 @@ pub(crate) fn check_request(settings: &Settings, request: &Request) -> Result<()
             "this node serves neither the HTTP API nor the console; set api.http to full or read",
         ));
     }
-    // HTTP/2 has it in the URI.
-    let host = match request.uri().authority() {
-        Some(authority) => authority.as_str(),
-        None => request.headers().get(HOST).and_then(|it| it.to_str().ok()).unwrap_or_default(),
-    };
-    if !is_own(host, &settings.hosts) {
-        return Err(Refusal::HostRefused.status(
-            "the header Host is not a name of this node; use its IP address, or add the name to \
-             api.http_hosts",
-        ));
-    }
+    let host = host_of(request);
+    check_host(host, &settings.hosts)?;
     // Browsers send `Origin` for the console's modules, and a page cannot add headers there. These
     // files are the same in every cluster.
     if !request.uri().path().starts_with(CONSOLE) {
@@ -57,6 +48,40 @@ pub(crate) fn check_request(settings: &Settings, request: &Request) -> Result<()
         );
     }
     Ok(())
+}
+
+/// The checks of the other requests on the port, such as those for metrics and the log filter.
+pub(crate) fn check_other(settings: &Settings, request: &Request) -> Result<(), Status> {
+    let path = request.uri().path();
+    // These replies are constant, or send a gRPC client to its port.
+    if matches!(path, "/" | "/livez") || path.starts_with("/tombolo.") || path.starts_with("/grpc.")
+    {
+        return Ok(());
+    }
+    let host = host_of(request);
+    // Scrapers use any name of a machine. Over TLS, a browser refuses a name that the certificate lacks.
+    if !request.extensions().get::<Caller>().is_some_and(|caller| caller.is_encrypted) {
+        check_host(host, &settings.hosts)?;
+    }
+    check_origin(request.headers(), host, &settings.hosts)
+}
+
+fn host_of(request: &Request) -> &str {
+    // HTTP/2 has it in the URI.
+    match request.uri().authority() {
+        Some(authority) => authority.as_str(),
+        None => request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default(),
+    }
+}
+
+fn check_host(host: &str, names: &[String]) -> Result<(), Status> {
+    if is_own(host, names) {
+        return Ok(());
+    }
+    Err(Refusal::HostRefused.status(
+        "the header Host is not a name of this node; use its IP address, or add the name to \
+         api.http_hosts",
+    ))
 }
 
 /// The checks that depend on the route.

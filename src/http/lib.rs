@@ -41,9 +41,12 @@ use axum::{
     body::{Body, HttpBody as _},
     extract::Request,
     http::{self, HeaderValue, Method, header},
-    response::Response,
+    response::{IntoResponse as _, Response},
 };
-use futures::future::{BoxFuture, Either};
+use futures::{
+    TryFutureExt as _,
+    future::{BoxFuture, Either, ok},
+};
 use tombolo_memory::Pools;
 use tonic::{Status, body::Body as GrpcBody};
 use tower::{Service, util::BoxCloneSyncService};
@@ -129,7 +132,14 @@ impl Service<Request> for Api {
 
     fn call(&mut self, request: Request) -> Self::Future {
         if !self.serves(&request) {
-            return Either::Right(self.others.call(request));
+            return match guard::check_other(&self.shared.settings, &request) {
+                Ok(()) => Either::Right(self.others.call(request)),
+                // Load balancers send any `Host`, or none, and need only the status.
+                Err(_) if request.uri().path() == "/readyz" => {
+                    Either::Left(Box::pin(self.others.call(request).map_ok(without_reasons)))
+                }
+                Err(refusal) => Either::Left(Box::pin(ok(error::response(&refusal, None)))),
+            };
         }
         let (shared, is_head) = (Arc::clone(&self.shared), request.method() == Method::HEAD);
         Either::Left(Box::pin(async move {
@@ -190,6 +200,12 @@ impl Shared {
         let replies = call::start(grpc, call, input.into_message(body), options.timeout).await?;
         reply::respond(route, options, replies, &pool).await
     }
+}
+
+/// A response of `/readyz` that says only whether the node is ready.
+fn without_reasons(response: Response) -> Response {
+    let status = response.status();
+    (status, if status.is_success() { "ready\n" } else { "not ready\n" }).into_response()
 }
 
 /// The response to `HEAD`, from that to `GET`.

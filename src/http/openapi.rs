@@ -270,7 +270,7 @@ fn shared_parameters() -> Value {
             "header",
             string.clone(),
             "The `ETag` of a read, several, or `*`. A put, delete or mutation fails with 412 unless the \
-             key matches. Under other rules than `lww`, a single tag is the write's `context` instead.",
+             key matches.",
         ),
         (
             "If-None-Match",

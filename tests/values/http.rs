@@ -39,14 +39,14 @@ async fn documents(world: &World, http: &Http) {
     world.create("people", Rule::Json, held_by_all()).await;
     let (ada, raw) = ("/v1/kv/people/ada", "/v1/kv/people/ada?raw");
     http.put(ada, r#"{"name": "Ada", "phone": "1", "home": {"city": "London"}}"#).await.ok();
-    let stale = http.with("if-match", http.get(ada).await.header("etag"));
+    let stale = format!("{ada}?context={}", http.get(ada).await.header("etag").trim_matches('"'));
     let once = http.with("idempotency-key", "move");
     let first = patch(&once, ada, r#"{"home": {"city": "Oslo"}, "phone": null}"#).await.ok();
     let again = patch(&once, ada, r#"{"home": {"city": "Oslo"}, "phone": null}"#).await.ok();
     assert_eq!(first["dot"], again["dot"]);
     assert_eq!(http.get(raw).await.body, r#"{"home":{"city":"Oslo"},"name":"Ada"}"#);
 
-    patch(&stale, ada, r#"{"home": {"city": "Rome"}}"#).await.failed(409, "CONFLICT_MOVED");
+    patch(http, &stale, r#"{"home": {"city": "Rome"}}"#).await.failed(409, "CONFLICT_MOVED");
     let operations = json!({ "operations": [{ "mergePatch": r#"{"age": "old"}"# }] });
     http.post("/v1/kv/people/ada:mutate", operations).await.ok();
 
@@ -101,9 +101,10 @@ async fn schema(world: &World, http: &Http) {
 async fn merged_reads(world: &World, http: &Http) {
     world.create("notes", Rule::Siblings, held_by_all()).await;
     let (key, raw) = ("/v1/kv/notes/k", "/v1/kv/notes/k?raw");
-    let concurrent = http.with("if-match", http.put(key, "first").await.header("etag"));
-    concurrent.put(key, "the longest").await.ok();
-    concurrent.put(key, "short").await.ok();
+    let first = http.put(key, "first").await;
+    let concurrent = format!("{key}?context={}", first.header("etag").trim_matches('"'));
+    http.put(&concurrent, "the longest").await.ok();
+    http.put(&concurrent, "short").await.ok();
     http.get(raw).await.failed(409, "CONFLICT");
 
     let read_with = async |module: &str| {

@@ -104,6 +104,34 @@ async fn a_star_is_a_condition_under_every_rule() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stale_tag_never_succeeds_under_any_rule() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let http = Http::to(&cluster.nodes[0]);
+    for rule in ["siblings", "json"] {
+        http.create_namespace(rule, rule).await;
+        let key = &format!("/v1/kv/{rule}/k");
+        let absent = http.with("if-match", http.get(key).await.header("etag"));
+        absent.put(key, r#"{"a":1}"#).await.ok();
+        let stale = http.with("if-match", http.get(key).await.header("etag"));
+        let second = stale.put(key, r#"{"a":2}"#).await;
+        for refused in [&absent, &stale] {
+            refused.put(key, r#"{"a":1,"b":1}"#).await.failed(412, FAILED);
+            refused.send("DELETE", key, "").await.failed(412, FAILED);
+        }
+        assert_eq!(http.get(&format!("{key}?raw")).await.body, r#"{"a":2}"#);
+        let third = http.with("if-match", second.header("etag")).put(key, r#"{"a":3}"#).await;
+        http.with("if-match", third.header("etag")).send("DELETE", key, "").await.ok();
+        assert_eq!(http.get(key).await.status, 404);
+    }
+    http.create_namespace("tags", "set").await;
+    let add = json!({ "operations": [{ "setAdd": { "elements": ["a"] } }] });
+    http.post("/v1/kv/tags/k:mutate", add.clone()).await.ok();
+    let tagged = http.with("if-match", http.get("/v1/kv/tags/k").await.header("etag"));
+    tagged.post("/v1/kv/tags/k:mutate", add).await.failed(409, "TYPE_MISMATCH");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_refuses_the_headers_that_it_cannot_obey() {
     let cluster = Cluster::start(&[("us", 1)], 1).await;
     let (http, key) = (Http::to(&cluster.nodes[0]), "/v1/kv/default/k");

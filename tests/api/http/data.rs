@@ -154,7 +154,8 @@ async fn contexts_and_request_ids_work_on_every_node() {
     // Writes with the same context are concurrent.
     let first = http.put("/v1/kv/notes/k", "first").await;
     for (node, value) in nodes.iter().zip(["a", "b", "c"]) {
-        node.with("if-match", first.header("etag")).put("/v1/kv/notes/k", value).await.ok();
+        let context = first.header("etag").trim_matches('"');
+        node.put(&format!("/v1/kv/notes/k?context={context}"), value).await.ok();
     }
     let all = http.get("/v1/kv/notes/k").await;
     assert_eq!(items(&all.ok()["versions"]).len(), 3);

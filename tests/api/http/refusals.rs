@@ -37,13 +37,15 @@ async fn bad_requests_get_a_reason_and_change_nothing() {
     let deep = format!(r#"{{"writes":[{{"put":{}"#, r#"{"map":{"fields":[{"value":"#.repeat(5_000));
     let (brackets, wide) =
         ("[".repeat(100_000), format!(r#"{{"keys":[{}""]}}"#, r#""","#.repeat(1 << 18)));
+    let refused = http.send("POST", "/v1/kv/default:batchGet", wide).await;
+    assert!(refused.body.contains("more than 32768 list entries"), "{}", refused.body);
+    refused.failed(400, "BATCH_TOO_LARGE");
     let long_name = format!("{KEY}?{}", "valueOf.".repeat(5_000));
     for (method, path, body, cause) in [
         ("POST", COMMIT, "{", "not JSON"),
         ("POST", COMMIT, r#"{"writes":[{"key":"\ud800"}]}"#, "not JSON"),
         ("POST", COMMIT, &brackets, "expected a JSON object"),
         ("POST", COMMIT, &deep, "nested more than 32 deep"),
-        ("POST", "/v1/kv/default:batchGet", &wide, "more than 262144 values"),
         ("POST", COMMIT, r#"{"writes":[{"key":"k","value":"v"}]}"#, "`writes[0].value`"),
         ("POST", COMMIT, r#"{"namespace":"other"}"#, "two different values"),
         ("POST", "/v1/shards/0:export", r#"{"shard":1}"#, "two different values"),
@@ -140,7 +142,7 @@ async fn pages_of_other_sites_are_refused() {
     .await;
     let http = Http::to(&cluster.nodes[0]);
     // These names are only text in headers: every request goes to the node's address.
-    for path in ["/v1/cluster", "/v1/openapi.json", "/console/"] {
+    for path in ["/v1/cluster", "/v1/openapi.json", "/console/", "/metrics", "/admin/log-filter"] {
         for refused in [http.with("host", "other.test:7104"), http.without("host")] {
             refused.get(path).await.failed(403, "HOST_REFUSED");
         }
@@ -149,6 +151,15 @@ async fn pages_of_other_sites_are_refused() {
             assert_eq!(own.get(path).await.status, 200);
         }
     }
+    for page in [http.with("host", "other.test"), http.with("origin", "http://other.test")] {
+        assert_eq!(page.put("/admin/log-filter", "debug").await.status, 403);
+        assert_eq!(page.get("/metrics").await.status, 403);
+        assert_eq!(page.get("/livez").await.status, 200);
+        let probe = page.with("accept", "application/json").get("/readyz?verbose").await;
+        assert_eq!((probe.status, &*probe.body), (200, "ready\n"));
+    }
+    assert!(http.get("/readyz?verbose").await.body.contains("[+]"));
+    assert!(http.get("/admin/log-filter").await.body.contains("as configured"));
     for origin in
         ["http://other.test", "null", "http://localhost:7105", "http://localhost:7104.other.test"]
     {

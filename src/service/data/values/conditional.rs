@@ -53,9 +53,7 @@ impl Values {
         call: &CallOptions,
     ) -> Result<pb::PutResponse, Status> {
         let target = (&*message.namespace, &message.key, &mut message.context);
-        let Some(checks) = self.checks_of(conditions, target, call).await? else {
-            return self.put_value(&message, call).await;
-        };
+        let checks = self.checks_of(conditions, target, call).await?;
         let expiration = message.expiration.map(|expiration| match expiration {
             put_request::Expiration::ExpireTime(time) => write::Expiration::ExpireTime(time),
             put_request::Expiration::Ttl(ttl) => write::Expiration::Ttl(ttl),
@@ -74,9 +72,7 @@ impl Values {
         call: &CallOptions,
     ) -> Result<pb::DeleteResponse, Status> {
         let target = (&*message.namespace, &message.key, &mut message.context);
-        let Some(checks) = self.checks_of(conditions, target, call).await? else {
-            return self.delete_key(&message, call).await;
-        };
+        let checks = self.checks_of(conditions, target, call).await?;
         let commit = commit_of!(message, write::Action::Delete(pb::Remove {}), None);
         self.commit_if(commit, checks, call).await.map(put_response).map(delete_response)
     }
@@ -88,9 +84,7 @@ impl Values {
         call: &CallOptions,
     ) -> Result<pb::MutateResponse, Status> {
         let target = (&*message.namespace, &message.key, &mut message.context);
-        let Some(checks) = self.checks_of(conditions, target, call).await? else {
-            return self.mutate_value(&message, call).await;
-        };
+        let checks = self.checks_of(conditions, target, call).await?;
         // A commit does not tell the result of each operation.
         if message.operations.len() > 1 {
             let text = "a conditional mutation takes one operation; use `:commit` for several";
@@ -100,14 +94,14 @@ impl Values {
         self.commit_if(commit_of!(message, action, None), checks, call).await.map(mutate_response)
     }
 
-    /// `None` if there is nothing to check: where concurrent writes are merged, a single tag in
-    /// `If-Match` becomes the context of the write.
+    /// Under `siblings`, a single tag in `If-Match` also becomes the context of the write, which has
+    /// seen the values that it replaces.
     async fn checks_of(
         &self,
         Conditions { if_match, if_none_match }: Conditions,
         (namespace, key, context): (&str, &Bytes, &mut Bytes),
         call: &CallOptions,
-    ) -> Result<Option<Checks>, Status> {
+    ) -> Result<Checks, Status> {
         check_key(key).map_err(key_error_status)?;
         let namespace = self.gateway.namespace(namespace, &[Verb::Write], call).await?;
         namespace.check_key(Verb::Write, key)?;
@@ -116,12 +110,11 @@ impl Values {
             let text = "the header if-match cannot be combined with `context`";
             return Err(Reason::RequestInvalid.status(text, &[]));
         }
-        if let (Some(Tags::List(tags)), None) = (&if_match, &if_none_match)
+        if let Some(Tags::List(tags)) = &if_match
             && let [tag] = &tags[..]
-            && namespace.rule != Rule::Lww
+            && namespace.rule == Rule::Siblings
         {
             *context = tag.context.clone().into();
-            return scope.require_context(key, context).map(|_| None);
         }
         // Other tags match nothing.
         let of_key = |tag: Tag| {
@@ -150,7 +143,7 @@ impl Values {
             Some(Tags::Any) => (true, Vec::new()),
             Some(Tags::List(tags)) => (false, tags.into_iter().filter_map(of_key).collect()),
         };
-        Ok(Some(Checks { key: key.clone(), alternatives, must_be_absent, excluded }))
+        Ok(Checks { key: key.clone(), alternatives, must_be_absent, excluded })
     }
 
     /// Returns the response of the commit that was applied.
