@@ -29,7 +29,7 @@ settings! {
         pub neighbors: Vec<String> = Kind::Names.with_default(Vec::<String>::new()),
         /// Whether other regions cannot connect to this one, as behind NAT; it then opens their connections for them.
         pub dial_only: bool = Kind::Bool.with_default(false),
-        /// Whether to compress the changes of a namespace together with its earlier ones; the lengths of packets can then reveal that values are similar.
+        /// Whether to compress the changes of a namespace together with its earlier ones; the lengths of packets can then reveal that values are similar. Users, tokens and namespaces with require_encryption are never compressed.
         pub shared_compression: bool = Kind::Bool.with_default(true),
         /// Approximate time between two comparisons of a shard with each region.
         pub repair_interval: Duration = duration("10m", "1s"..="365days"),

@@ -130,6 +130,11 @@ impl Gate {
         Ok(stamp)
     }
 
+    pub(crate) fn requires_encryption(&self, namespace: NamespaceId) -> bool {
+        let recorded = self.shard.policy(namespace);
+        recorded.is_some_and(|recorded| recorded.version().settings.require_encryption)
+    }
+
     /// Whether this shard subscribes to a namespace of the peer.
     pub(crate) fn pulls(&self, namespace: NamespaceId) -> bool {
         self.check_unsplit(namespace).is_ok()

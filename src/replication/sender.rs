@@ -312,6 +312,7 @@ impl ChangeSender {
             }
             self.served = if is_urgent { self.served } else { namespace };
             let lane = if is_urgent { Lane::Urgent } else { lane };
+            outbound.require_encryption(namespace, self.gate.requires_encryption(namespace));
             outbound.push(lane, Some(namespace), pb::PullResponse { body: Some(body) });
         }
         if !subscription.has_unsent(shard) {

@@ -482,6 +482,8 @@ impl LinkService for LinkServer {
             .map_err(|closed| Status::aborted(closed.to_string()))?;
         let (requests, outbound, response) =
             self.respond(peer.region, &extensions, open.transfer.clone(), requests);
+        let namespace = NamespaceId(open.namespace);
+        outbound.require_encryption(namespace, gate.requires_encryption(namespace));
         let serve =
             source::serve(gate, open, Connection { requests, outbound }, self.shutdown.clone());
         self.shards.tasks().spawn_for_request("repair source", serve);

@@ -49,6 +49,34 @@ async fn idle_links_cost_the_same_with_any_number_of_shards() {
     assert!(rate < 45, "{rate} bytes per second");
 }
 
+/// The bytes that the links carry for each order, if orders are written one by one.
+async fn bytes_of_a_write(wan: &Wan, namespace: &str) -> u64 {
+    let keys = wan.client("us").await.namespace(namespace);
+    let before = wan.carried_in_all();
+    for number in 0..150 {
+        keys.put(format!("k{number:08}"), order(number)).await.unwrap();
+        sleep(Duration::from_millis(200)).await;
+    }
+    (wan.carried_in_all() - before) / 150
+}
+
+#[tokio::test]
+async fn a_namespace_that_requires_encryption_is_compressed_neither_in_changes_nor_in_copies() {
+    let wan = Wan::start(&["us", "eu"], 3, tombolo_testing::encrypted).await;
+    wan.create("orders").await;
+    let only_us = "ctl namespace update orders --regions us --erase --require-encryption --wait";
+    wan.run("us", only_us).await;
+    let keys = wan.client("us").await.namespace("orders");
+    keys.put("large", vec![b'a'; 500_000]).await.unwrap();
+    let before = wan.carried("us", "eu");
+    wan.run("us", "ctl namespace update orders --regions us,eu --wait").await;
+    assert!(wan.carried("us", "eu") - before > 500_000);
+    let each = bytes_of_a_write(&wan, "orders").await;
+    assert!(each > order(0).len() as u64, "{each} bytes for each write");
+    assert_eq!(wan.run("eu", "count -n orders").await, "151\n");
+    wan.stop().await;
+}
+
 #[tokio::test]
 async fn single_writes_are_compressed_with_the_earlier_ones_unless_that_is_off() {
     for (is_shared, expected) in [(true, 100..280), (false, 330..600)] {
@@ -56,12 +84,7 @@ async fn single_writes_are_compressed_with_the_earlier_ones_unless_that_is_off()
             config.replication.shared_compression = is_shared
         })
         .await;
-        let (keys, before) = (wan.client("us").await.namespace("default"), wan.carried_in_all());
-        for number in 0..150 {
-            keys.put(format!("k{number:08}"), order(number)).await.unwrap();
-            sleep(Duration::from_millis(200)).await;
-        }
-        let each = (wan.carried_in_all() - before) / 150;
+        let each = bytes_of_a_write(&wan, "default").await;
         assert!(expected.contains(&each), "{each} bytes for each write");
         wan.stop().await;
     }

@@ -2,8 +2,11 @@
 //!
 //! Single records compress badly, so the parts of a namespace continue one zstd frame, its *context*. Namespaces never
 //! share a context: the lengths of parts would let the writer of one namespace guess the values of another.
+//! Within one part, they would still let a writer guess the values of its own namespace. So users and tokens are never
+//! compressed, and neither are the namespaces that require encryption.
 
 use std::{
+    collections::BTreeSet,
     io::{self, Write},
     sync::Arc,
     time::Duration,
@@ -55,11 +58,21 @@ pub(super) struct Compressor {
     /// `None` if each part is compressed alone.
     slots: Option<ContextSlots>,
     contexts: [Option<Context>; STREAM_CONTEXTS_MAX],
+    /// The namespaces that are not compressed.
+    secret: BTreeSet<NamespaceId>,
 }
 
 impl Compressor {
     pub(super) fn new(slots: Option<ContextSlots>) -> Self {
-        Self { slots, contexts: Default::default() }
+        Self { slots, contexts: Default::default(), secret: BTreeSet::from([NamespaceId::ACCESS]) }
+    }
+
+    pub(super) fn require_encryption(&mut self, namespace: NamespaceId, is_required: bool) {
+        if is_required {
+            self.secret.insert(namespace);
+        } else if namespace != NamespaceId::ACCESS {
+            self.secret.remove(&namespace);
+        }
     }
 
     /// A part with `data`. Parts must be sent in the order of these calls.
@@ -68,6 +81,9 @@ impl Compressor {
         namespace: Option<NamespaceId>,
         data: &[u8],
     ) -> io::Result<pb::Part> {
+        if namespace.is_some_and(|id| self.secret.contains(&id)) {
+            return Ok(pb::Part { data: uncompressed_frame(data).into(), ..pb::Part::default() });
+        }
         let (index, restarts) = match namespace.filter(|id| !id.is_system()) {
             Some(namespace) => self.context_for(namespace)?,
             None => (usize::MAX, false),
@@ -112,6 +128,26 @@ impl Compressor {
     pub(super) fn drop_idle(&mut self) {
         for context in &mut self.contexts {
             context.take_if(|context| context.used_at.elapsed() > SENDER_IDLE_MAX);
+        }
+    }
+}
+
+/// A zstd frame of raw blocks (RFC 8878, section 3.1.1), which the library cannot be told to write. Its length depends
+/// only on that of `data`.
+fn uncompressed_frame(data: &[u8]) -> Vec<u8> {
+    /// The magic number, no optional fields, and a window of one block.
+    const HEADER: [u8; 6] = [0x28, 0xb5, 0x2f, 0xfd, 0, 7 << 3];
+    const BLOCK_BYTES_MAX: usize = 128 << 10;
+    let mut frame = HEADER.to_vec();
+    let mut rest = data;
+    loop {
+        let block;
+        (block, rest) = rest.split_at(rest.len().min(BLOCK_BYTES_MAX));
+        let header = block.len() << 3 | usize::from(rest.is_empty());
+        frame.extend(&header.to_le_bytes()[..3]);
+        frame.extend(block);
+        if rest.is_empty() {
+            return frame;
         }
     }
 }

@@ -222,6 +222,11 @@ impl<M: Response> Outbound<M> {
         Err(Status::cancelled("the peer has disconnected"))
     }
 
+    /// Says whether the policy of a namespace requires encryption, before its data is queued. It is then not compressed.
+    pub(crate) fn require_encryption(&self, namespace: NamespaceId, is_required: bool) {
+        self.0.state.lock().compressor.require_encryption(namespace, is_required);
+    }
+
     /// Queues a message, also without room. If it has data of a `namespace`, it is compressed with earlier data of that.
     pub(crate) fn push(&self, lane: Lane, namespace: Option<NamespaceId>, message: M) {
         let (length, is_payload) = (message.encoded_len(), message.is_payload());

@@ -221,6 +221,24 @@ async fn only_the_messages_of_one_namespace_are_compressed_together() {
 }
 
 #[test]
+fn the_length_of_a_secret_part_does_not_depend_on_its_content() {
+    let orders = NamespaceId(16);
+    let mut compressor = compression::Compressor::new(Some(ContextSlots::default()));
+    compressor.require_encryption(orders, true);
+    compressor.require_encryption(NamespaceId::ACCESS, false);
+    for namespace in [orders, NamespaceId::ACCESS] {
+        for length in [0, 1000, 128 << 10, (128 << 10) + 1, window::PART_BYTES_MAX] {
+            let data = vec![7; length];
+            let part = compressor.compress(Some(namespace), &data).unwrap();
+            assert!((9..=12).contains(&(part.data.len() - length)), "{length}");
+            assert!(Decompressor::default().decompress(&part).unwrap() == data);
+        }
+    }
+    compressor.require_encryption(orders, false);
+    assert!(compressor.compress(Some(orders), &[7; 1000]).unwrap().data.len() < 50);
+}
+
+#[test]
 fn damaged_parts_are_errors() {
     let part = |data: Vec<u8>, context, restarts| pb::Part {
         data: data.into(),
