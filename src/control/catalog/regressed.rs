@@ -8,11 +8,22 @@ use tombolo_core::{
     Member, MemberState, NamespaceId,
     catalog::Region,
     level,
-    members::{Decision, following, random_incarnation},
+    members::{Decision, RESTORED_INCARNATION_MIN, following, random_incarnation},
 };
 use tombolo_shard::{Consistency, ShardError};
 
 use super::{CatalogError, CatalogWriter};
+
+/// Incarnations are chosen by the clock only below this one. Ordinary recoveries need the rest of the history's numbers.
+const TIMED_INCARNATION_MAX: u32 = RESTORED_INCARNATION_MIN / 8 * 3;
+
+/// The incarnation after `ended`, within the same history. Only the time differs between two recoveries of one image.
+fn timed_incarnation(ended: u32, seconds: u64) -> u32 {
+    // Each choice takes two numbers, and half of the numbers stay free.
+    let choices = TIMED_INCARNATION_MAX.saturating_sub(ended) / 4;
+    let skipped = seconds.checked_rem(choices.into()).unwrap_or(0);
+    (0..skipped).fold(following(ended), |next, _| following(next))
+}
 
 /// Why a region recovers itself.
 #[derive(Clone, Copy)]
@@ -132,11 +143,11 @@ impl CatalogWriter {
         let incarnation = match cause {
             Cause::Operator => {
                 let fenced = topology.fence.current().incarnation;
-                self.incarnation_after(latest.incarnation.max(fenced))?
+                self.incarnation_after(latest.incarnation.max(fenced), cause)?
             }
             // Its forced entries have already ended the incarnation in the fence.
             Cause::ForcedRecovery if latest.state >= MemberState::Regressed => {
-                self.incarnation_after(latest.incarnation)?
+                self.incarnation_after(latest.incarnation, cause)?
             }
             Cause::ForcedRecovery if listed.incarnation < latest.incarnation => latest.incarnation,
             Cause::ForcedRecovery => return Ok(None),
@@ -157,17 +168,24 @@ impl CatalogWriter {
     }
 
     /// The incarnation in which this region recovers itself. Fails if another region must decide that.
-    fn incarnation_after(&self, ended: u32) -> Result<u32, CatalogError> {
+    fn incarnation_after(&self, ended: u32, cause: Cause) -> Result<u32, CatalogError> {
         let topology = self.shards.topology();
         let regions =
             self.recorded_regions(Member { incarnation: ended, state: MemberState::Regressed });
         topology.cluster(&regions).decide(&topology.region_name, &Decision::Recover)?;
-        // A fenced region may return with data of the present history. Earlier levels make the numbers of
-        // locks from incarnations.
-        let begins_history = self.shards.roster().level >= level::LOCK_COUNTERS
-            && regions.iter().all(|region| region.member().state != MemberState::Fenced);
+        // Earlier levels make the numbers of locks from incarnations.
+        if self.shards.roster().level < level::LOCK_COUNTERS {
+            return Ok(following(ended));
+        }
+        // A fenced region may return with data of the present history.
+        let begins_history =
+            regions.iter().all(|region| region.member().state != MemberState::Fenced);
         let random = random_incarnation(ended, rand::random()).filter(|_| begins_history);
-        Ok(random.unwrap_or_else(|| following(ended)))
+        Ok(random.unwrap_or_else(|| match cause {
+            Cause::Operator => timed_incarnation(ended, self.shards.clock().wall_us() / 1_000_000),
+            // The fences of the survivors have this one.
+            Cause::ForcedRecovery => following(ended),
+        }))
     }
 
     /// The regions, with the decisions that only the log of the catalog's shard has, and this one as `own`.
@@ -183,5 +201,24 @@ impl CatalogWriter {
             region.clone().with_decision(member, &topology.key)
         };
         topology.regions().iter().map(as_recorded).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn timed_incarnations_differ_by_the_second_and_leave_room_in_their_history() {
+        let all = BTreeSet::from_iter((0..95).map(|seconds| timed_incarnation(1, seconds)));
+        assert_eq!((all.len(), all.first(), all.last()), (95, Some(&3), Some(&191)));
+        for ended in (1..600).chain([1 << 20]) {
+            for seconds in 0..100 {
+                let (next, least) = (timed_incarnation(ended, seconds), following(ended));
+                assert!((least..=least.max(TIMED_INCARNATION_MAX)).contains(&next));
+            }
+        }
     }
 }
