@@ -8,13 +8,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{
     MemberState, NamespaceId, Rule,
+    access::{Token, TokenId},
     catalog::Namespace,
     members::Decision,
     policy::{Author, EpochKind, FailoverMode},
 };
 use tombolo_shard::Consistency;
 
-use crate::{CatalogError, Control, PolicyChange};
+use crate::{AccessError, CatalogError, Control, PolicyChange};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -58,6 +59,25 @@ impl Control {
             self.catalog.decide(&region.name, &Decision::Remove, deadline()).await?;
         }
         Ok(false)
+    }
+
+    /// Returns whether none of these tokens works any more. If not, the leader of the catalog's shard revokes them.
+    ///
+    /// # Errors
+    /// See [`AccessError`]. Safe to repeat.
+    pub async fn revoke_tokens(&self, ids: &[TokenId]) -> Result<bool, AccessError> {
+        let policy = self.shards.catalog().access_policy();
+        let tokens = ids.iter().filter_map(|&id| policy.token(id));
+        let working = Vec::from_iter(tokens.filter(|token| !token.disabled));
+        if self.shards.catalog_shard().is_leader() {
+            for &token in &working {
+                let revoke = |present: Option<Token>| {
+                    Ok(Token { disabled: true, ..present.unwrap_or_else(|| token.clone()) })
+                };
+                self.catalog.change_access(&token.id, deadline(), revoke).await?;
+            }
+        }
+        Ok(working.is_empty())
     }
 
     /// Makes this region the home of all keys, and the heir of all rights, if it holds the namespace.

@@ -8,6 +8,8 @@
 //! Invariants:
 //! * A new region has a random cluster id, unless one is configured. A node that lost its disk and is
 //!   started again then does not mistake its new region for the old one, and neither do others.
+//! * A region with a configured cluster id, which other machines can reach, is created only with a permit in the data
+//!   directory. The configuration outlasts the loss of the disk, and the permit does not.
 //! * A directory that belongs to a node is never given to a region.
 //! * A node that asks to join gets the same id however often it asks, because its directory has an id
 //!   before the first request.
@@ -19,8 +21,8 @@ use std::{fs, io, path::Path, time::Duration};
 use anyhow::{Context, bail};
 use tombolo_core::{level, roster::REPLICAS_MIN};
 use tombolo_encryption::{SmallFile, SmallFiles};
-use tombolo_files::{Access, sync_dir};
-use tombolo_net::{CertifiedNode, ChannelConfig, Security, host_of};
+use tombolo_files::{Access, if_found, sync_dir};
+use tombolo_net::{CertifiedNode, ChannelConfig, Security, host_of, is_loopback};
 use tombolo_proto::internal::v1::{self as pb, node_service_client::NodeServiceClient};
 use tombolo_text::SMALL_FILE_BYTES_MAX;
 use toml::{Table, Value};
@@ -41,6 +43,8 @@ pub(crate) const ID_FILE: &str = "directory-id";
 const JOINED_FILE: &str = "joined";
 /// Exists until a new region is confirmed.
 const NEW_REGION_FILE: &str = "new-region";
+/// An operator creates it, to let the node create a region once.
+const PERMIT_FILE: &str = "create-region";
 /// The newest release level of the version that created the directory. Versions of level 1 wrote none.
 pub(crate) const FIRST_LEVEL_FILE: &str = "first-level";
 const HEADER: &str =
@@ -168,7 +172,7 @@ fn random() -> String {
 /// Assigns the data directory to a new region. It keeps the settings for which `is_set` holds.
 ///
 /// # Errors
-/// If it cannot be written, or no other machine could reach the node.
+/// If it cannot be written, no other machine could reach the node, or the region may exist already.
 pub fn found(config: &Config, is_set: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     directory::check_unowned(&config.data_dir)?;
     if planned_directory_id(&config.data_dir).is_some() {
@@ -177,6 +181,17 @@ pub fn found(config: &Config, is_set: impl Fn(&str) -> bool) -> anyhow::Result<(
         );
     }
     let node = own_node(config)?;
+    let permit = config.data_dir.join(PERMIT_FILE);
+    if is_set("cluster_id") && !is_loopback(&node.raft) && !permit.exists() {
+        refuse!(
+            "the data directory is empty, but region `{}` of cluster `{}` may exist already; if the region \
+             is new or has lost all nodes, allow its creation with `touch {}`; if only this node has lost \
+             its disk, it must join the others: set `join_at`, and with TLS give it a certificate with a new number",
+            config.region,
+            config.cluster_id,
+            permit.display()
+        );
+    }
     let (name, link) = (config.region.clone(), vec![node.link.clone()]);
     let key = config.cluster_key.as_ref();
     let mut assignment = Assignment {
@@ -202,6 +217,8 @@ pub fn found(config: &Config, is_set: impl Fn(&str) -> bool) -> anyhow::Result<(
     }
     write_durably(&config.data_dir, NEW_REGION_FILE, "")?;
     assignment.store(&config.data_dir, &locked.files)?;
+    if_found(fs::remove_file(&permit))
+        .with_context(|| format!("cannot delete {}", permit.display()))?;
     tracing::info!(
         cluster = assignment.cluster_id,
         region = assignment.region,

@@ -16,6 +16,7 @@ mod copies;
 mod detach;
 mod directory;
 mod encryption;
+mod moves;
 pub mod node;
 mod original;
 mod plaintext;

@@ -65,22 +65,31 @@ pub(crate) fn check_found(config: &Config, address: Option<&String>) -> anyhow::
     )
 }
 
-/// A node of any release answers only probes with its cluster, region and number.
 async fn runs_at(config: &Config, security: &Security, address: &str) -> bool {
+    let found = directory_at(config, security, NodeId(config.node_id), address).await;
+    let own = RaftLog::identity_in(&config.data_dir.join("raft"));
+    // The former machine of a moved disk may have started with an empty one.
+    found.is_some_and(|found| found.is_empty() || own.is_some_and(|own| own.directory_id == found))
+}
+
+/// The id of the data directory with which a node of this region runs at an address; empty for earlier releases. A
+/// node of any release answers only probes with its cluster, region and number.
+pub(crate) async fn directory_at(
+    config: &Config,
+    security: &Security,
+    node: NodeId,
+    address: &str,
+) -> Option<String> {
     let channel = ChannelConfig::default().open(address, &security.to_region(&config.region));
-    let Ok(mut client) = channel.map(NodeServiceClient::new) else { return false };
+    let mut client = NodeServiceClient::new(channel.ok()?);
     let identity = Some(pb::Identity {
         cluster_id: config.cluster_id.clone(),
         region: config.region.clone(),
         from_node: config.node_id,
-        to_node: config.node_id,
+        to_node: node.0,
         shard_count: config.shards.into(),
         ..Default::default()
     });
     let probe = client.probe(pb::ProbeRequest { identity, ..Default::default() });
-    let Ok(Ok(answer)) = tokio::time::timeout(TIMEOUT, probe).await else { return false };
-    // The former machine of a moved disk may have started with an empty one. Earlier releases do not say.
-    let (theirs, own) =
-        (answer.into_inner().directory, RaftLog::identity_in(&config.data_dir.join("raft")));
-    theirs.is_empty() || own.is_some_and(|own| own.directory_id == theirs)
+    Some(tokio::time::timeout(TIMEOUT, probe).await.ok()?.ok()?.into_inner().directory)
 }

@@ -4,6 +4,7 @@ pub(crate) mod backups;
 mod clones;
 mod disks;
 pub(crate) mod everyday;
+mod moves;
 mod nodes;
 mod object_storage;
 mod overload;

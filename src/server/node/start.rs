@@ -33,8 +33,10 @@ use crate::{
     assignment, ballast,
     cluster_key::ClusterKeys,
     config::{BAD_CERTIFICATES, Config, budget_warning},
+    detach,
     directory::{self, Directory},
     encryption::{CheckedKey, DirectoryKeys},
+    moves::UnconfirmedMove,
     original, readiness,
     task_metrics::TaskMetrics,
     traces::Traces,
@@ -79,7 +81,9 @@ impl Node {
         raise_file_limit();
         let directory = Directory::open(config, directory_keys.files.keyring())?;
         original::check(config, &security, found).await?;
-        let data = Data::open(config, &keys, directory, &security, &ports, &all_tasks).await?;
+        let data =
+            Data::open(config, &keys, directory, &security, &ports, &all_tasks, is_server).await?;
+        detach::note_tokens(config, &data.shards)?;
         let metrics = Arc::new(Metrics::default());
         let node =
             Self::assemble(config, &data, directory_keys, &metrics, security, traces, all_tasks)?;
@@ -261,10 +265,17 @@ impl Data {
         security: &Security,
         ports: &Ports,
         tasks: &Tasks,
+        is_server: bool,
     ) -> anyhow::Result<Self> {
         directory.store.report_panics_to(tasks);
         let mut topology = topology(config, keys.token_key.clone())?;
         let roster = find_nodes(config, &directory, security, &mut topology).await?;
+        let moved =
+            if is_server { UnconfirmedMove::find(config, &roster, security).await } else { None };
+        let catalog_data = directory.shards[usize::from(topology.catalog_shard().0)].clone();
+        let check_move =
+            || moved.as_ref().map_or(Ok(()), |moved| moved.check(config, &catalog_data.members()));
+        check_move()?;
         // For a node that has joined its region, the region's data has the answer.
         let has_joined = assignment::has_joined(&config.data_dir);
         topology.joins = config.join && !has_joined && !directory.has_own_data(&topology, &roster);
@@ -275,7 +286,8 @@ impl Data {
             Consensus::start(groups, log.clone(), store.clone(), ports.serve_early(security))
                 .await
                 .context("cannot start the Raft groups")?;
-        // Until now, the writes may have been only in the Raft log.
+        // Until now, the writes and the other regions may have been only in the Raft log.
+        check_move()?;
         topology.joins &= !loaded_shards.iter().any(|data| has_own_writes(data, topology.region));
         topology.fence = consensus.fence();
         let topology = Arc::new(topology);

@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use tombolo_client::{ChannelSecurity, TlsError};
+use tombolo_core::{NodeId, roster::Roster};
 
 use crate::certificates::{ADMIN, CONTEXTS_FILE, Certificates, TlsSection};
 use crate::key_file::KeyFile;
@@ -138,6 +139,13 @@ impl NodePlan {
     fn addresses(&self) -> Addresses {
         let Self { client, raft, link, http, .. } = *self;
         Addresses { client, raft, link, http }
+    }
+
+    /// The Raft address in the node's data, if the demo had other ports before.
+    fn moved_from(&self) -> Option<String> {
+        let stored = std::fs::read(self.data_dir().join("peers/roster")).ok()?;
+        let node = Roster::from_bytes(stored.into()).ok()?.nodes.remove(&NodeId(self.node_id))?;
+        Some(node.addresses.raft).filter(|former| *former != self.raft.to_string())
     }
 
     #[must_use]
@@ -369,6 +377,7 @@ impl Layout {
             node_id: node.node_id,
             zone: node.zone.as_deref(),
             join_at: peers().next().filter(|_| !self.is_founder(node)).map(|first| first.raft),
+            moved_from: node.moved_from(),
             data_dir: node.data_dir(),
             shards: self.shape.shards,
             join,
@@ -613,6 +622,7 @@ struct NodeConfig<'a> {
     node_id: u64,
     zone: Option<&'a str>,
     join_at: Option<SocketAddr>,
+    moved_from: Option<String>,
     data_dir: PathBuf,
     shards: u16,
     join: bool,

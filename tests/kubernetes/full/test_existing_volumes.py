@@ -78,10 +78,17 @@ def test_a_copy_of_the_volumes_is_detached_in_another_namespace(new_reader):
         source, target = (reader.kubelet.folder / it["metadata"]["uid"] for it in (claim, copy))
         wait_until("the volume exists", target.exists)
         shutil.copytree(source, target, dirs_exist_ok=True)
-    reader.run(
-        f"kubectl -n {original} get secret tombolo-keys -o yaml | sed s/{original}/{staging}/ | kubectl create -f -"
-    )
-    reader.run(f"{INSTALL} --kube-context staging --set settings.detach_as=staging --wait")
+    reader.run("""
+        tombolo cert create --cluster staging --region us:3 --user admin --out staging-certs
+        kubectl --context staging create secret generic tombolo-keys --from-file=cluster.key \\
+            --from-file=staging-certs/ca.crt $(printf -- '--from-file=%s ' staging-certs/node-*)
+    """)
+    settings = "--set settings.detach_as=staging --set settings.tls.domain=staging.tombolo.internal"
+    reader.run(f"{INSTALL} --kube-context staging {settings} --wait")
     reader.forward("staging", 7151, 7101)
-    assert reader.run("tombolo get hello -o raw --context us -e 127.0.0.1:7151").strip() == "world"
-    assert "staging" in reader.run("tombolo ctl status --context us -e 127.0.0.1:7151")
+    connection = (
+        "--context us -e 127.0.0.1:7151 --server-name us.staging.tombolo.internal --ca staging-certs/ca.crt "
+        "--cert staging-certs/admin.user.crt --key staging-certs/admin.user.key"
+    )
+    assert reader.run(f"tombolo get hello -o raw {connection}").strip() == "world"
+    assert "staging" in reader.run(f"tombolo ctl status {connection}")
