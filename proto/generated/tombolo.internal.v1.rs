@@ -2469,6 +2469,9 @@ pub struct PinShardsResponse {
     /// For a query: why these shards' entries may lack keys. Empty if they do not.
     #[prost(bytes = "bytes", tag = "4")]
     pub gap: ::prost::bytes::Bytes,
+    /// By shard: the history from which the scan makes the witnesses of its tokens.
+    #[prost(map = "uint32, bytes", tag = "5")]
+    pub histories: ::std::collections::HashMap<u32, ::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadPinnedRequest {
