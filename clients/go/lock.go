@@ -28,7 +28,8 @@ const (
 	fencingSeqBits = 48
 )
 
-// LockOptions change [Namespace.Lock]. The zero value waits for a lock of this region, with a time to live of 30 seconds.
+// LockOptions change [Namespace.Lock]. The zero value waits for the lock, with a time to live of 30 seconds. If several
+// regions hold the namespace, Global or Regional must be set.
 type LockOptions struct {
 	// TTL is how long the lock outlasts a holder that has crashed: one second to one day.
 	TTL time.Duration
@@ -36,6 +37,8 @@ type LockOptions struct {
 	Holder string
 	// Global takes the lock that holds across regions. Its namespace needs a home.
 	Global bool
+	// Regional takes the lock that excludes only the clients of this region.
+	Regional bool
 	// NoWait fails with [ErrLockHeld] instead of waiting.
 	NoWait bool
 }
@@ -58,6 +61,9 @@ func (n *Namespace) Lock(ctx context.Context, name string, options LockOptions) 
 	ttl, holder := cmp.Or(options.TTL, 30*time.Second), cmp.Or(options.Holder, fmt.Sprintf("%s:%d", host, os.Getpid()))
 	if name == "" || ttl < time.Second || ttl > 24*time.Hour {
 		return nil, invalid("a lock needs a name, and a TTL of one second to one day")
+	}
+	if options.Regional {
+		holder += " [regional]"
 	}
 	value := fmt.Appendf(nil, "%s [ttl=%dms] (%016x%016x)", holder, ttl.Milliseconds(), rand.Uint64(), rand.Uint64())
 	l := &Lock{keys: n.client.Namespace(n.name), value: value, ttl: ttl}

@@ -286,17 +286,17 @@ func TestTLSAndTokens(t *testing.T) {
 
 func TestLock(t *testing.T) {
 	keys := newNamespace(t, RuleLWW)
-	first := must(keys.Lock(ctx, "job", LockOptions{Holder: "ada"}))
-	_, err := keys.Lock(ctx, "job", LockOptions{NoWait: true})
+	first := must(keys.Lock(ctx, "job", LockOptions{Holder: "ada", Regional: true}))
+	_, err := keys.Lock(ctx, "job", LockOptions{NoWait: true, Regional: true})
 	is(t, err, ErrLockHeld)
 	equal(t, strings.Contains(err.Error(), "ada [ttl=30000ms]"), true)
 	short, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
 	defer cancel()
-	_, err = keys.Lock(short, "job", LockOptions{})
+	_, err = keys.Lock(short, "job", LockOptions{Regional: true})
 	is(t, err, context.DeadlineExceeded)
 
 	waiter := make(chan *Lock)
-	go func() { waiter <- must(keys.Lock(ctx, "job", LockOptions{TTL: 6 * time.Second})) }()
+	go func() { waiter <- must(keys.Lock(ctx, "job", LockOptions{TTL: 6 * time.Second, Regional: true})) }()
 	ok(t, first.Release(ctx))
 	second := <-waiter
 	equal(t, first.Context().Err(), context.Canceled)

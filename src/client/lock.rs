@@ -44,6 +44,7 @@ pub struct AcquireLock {
     /// `None` to wait without a limit.
     wait: Option<Duration>,
     is_global: bool,
+    is_regional: bool,
     releases_on_drop: bool,
 }
 
@@ -65,9 +66,10 @@ impl Keyspace {
     /// namespace's rule must be `lww` or `siblings`. Needs grants to read and write the keys that begin
     /// with `name`.
     ///
-    /// Unless it is [`global`](AcquireLock::global), the lock excludes only clients of the same region,
-    /// and fails if the client's endpoints answer for different ones. A client of several regions takes
-    /// it in the first one, which must hold the namespace.
+    /// If several regions hold the namespace, the lock must be [`global`](AcquireLock::global) or
+    /// [`regional`](AcquireLock::regional). Unless it is global, it fails if the client's endpoints answer
+    /// for different regions. A client of several regions takes it in the first one, which must hold the
+    /// namespace.
     ///
     /// A process can pause for longer than its lock lasts. So pass the
     /// [`fencing_number`](Lock::fencing_number) to the protected resource, and let it refuse numbers
@@ -95,6 +97,7 @@ impl Keyspace {
             ttl: TTL_DEFAULT,
             wait: None,
             is_global: false,
+            is_regional: false,
             releases_on_drop: false,
         }
     }
@@ -125,6 +128,12 @@ impl AcquireLock {
     /// Needs a namespace with a home that reaches a majority of the holders, and release level 3.
     pub fn global(mut self) -> Self {
         self.is_global = true;
+        self
+    }
+
+    /// Takes the lock that excludes only clients of the same region, although other regions hold the namespace.
+    pub fn regional(mut self) -> Self {
+        self.is_regional = true;
         self
     }
 
@@ -196,16 +205,17 @@ impl AcquireLock {
     async fn lease(&self) -> Result<Lease> {
         let (keys, suffix) = match self.is_global {
             true => (self.keys.clone(), GLOBAL.to_owned()),
-            false => self.regional().await?,
+            false => self.in_region().await?,
         };
         let key = Bytes::from([&self.name[..], suffix.as_bytes()].concat());
         let (ms, id) = (self.ttl.as_millis(), rand::random::<u128>());
-        let value = format!("{} [ttl={ms}ms] ({id:032x})", self.holder).into();
+        let scope = if self.is_regional { " [regional]" } else { "" };
+        let value = format!("{}{scope} [ttl={ms}ms] ({id:032x})", self.holder).into();
         Ok(Lease { keys, key, value, ttl: self.ttl })
     }
 
     /// The namespace in the region of a regional lock, and the end of its key.
-    async fn regional(&self) -> Result<(Keyspace, String)> {
+    async fn in_region(&self) -> Result<(Keyspace, String)> {
         let mut keys = self.keys.clone();
         if let Some(regions) = keys.client.inner.regions.clone() {
             let until = Instant::now() + keys.client.deadline(None);

@@ -31,7 +31,7 @@ const LOST_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a command while holding a lock
 ///
-/// Without --global, the lock excludes only clients of the same region. The command finds a number that
+/// If several regions hold the namespace, pass --global or --regional. The command finds a number that
 /// grows with every holder in TOMBOLO_FENCING_NUMBER, and is stopped if the lock is lost. The exit
 /// code is that of the command, 124 if the lock was not free in time, or 125 if it was lost.
 #[derive(Clone, Debug, clap::Args)]
@@ -46,9 +46,12 @@ pub struct Lock {
     /// Exclude the clients of all regions; needs a namespace with a home
     #[arg(long)]
     pub global: bool,
+    /// Exclude only the clients of the same region, so that each region can have a holder
+    #[arg(long, conflicts_with = "global")]
+    pub regional: bool,
     /// How long the lock outlasts a holder that has crashed, from 1s to 1day
-    #[arg(long, value_name = "DURATION", default_value = "30s")]
-    pub ttl: crate::Ttl,
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = tombolo_text::parse_duration)]
+    pub ttl: Duration,
     /// Give up after this time if another one holds the lock or the region is down [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
     pub wait: Option<Duration>,
@@ -65,7 +68,7 @@ pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
     let Some((program, arguments)) = args.command.split_first() else {
         return Err(Failure::Usage("the command is missing".to_owned()));
     };
-    let ttl = args.ttl.duration(io);
+    let ttl = args.ttl;
     let begun = Instant::now();
     let keys = tokio::select! {
         keys = args.connection.wait_for_connection(io, args.wait.unwrap_or_default()) => keys?,
@@ -73,6 +76,7 @@ pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
     };
     let request = keys.lock(name).ttl(ttl).holder(describe(guard.id()));
     let request = if args.global { request.global() } else { request };
+    let request = if args.regional { request.regional() } else { request };
     // Until here, signals terminate the process.
     let mut signals = Signals::listen()?;
     let cancel = async {

@@ -2,7 +2,8 @@
 //!
 //! A lock is the key `NAME@REGION`, or `NAME@*` if it holds across regions. Its value expires, and is
 //! `HOLDER [ttl=30000ms] (32 hexadecimal digits)`; release 0.3 omits the time to live. Servers recognize
-//! this form, so clients of all releases get the same guarantees.
+//! this form, so clients of all releases get the same guarantees. A client that asks for a regional lock ends
+//! `HOLDER` with `[regional]`.
 //!
 //! Not here: whether a lock is free (`tombolo-shard`), and its commits (`tombolo-service`).
 
@@ -104,6 +105,11 @@ impl<'a> LockWrite<'a> {
     /// Whether the lock holds across regions.
     pub fn is_global(&self) -> bool {
         self.key.ends_with(b"@*")
+    }
+
+    /// Whether the client has said which regions the lock must exclude.
+    pub fn names_scope(&self) -> bool {
+        self.is_global() || String::from_utf8_lossy(self.value).contains(" [regional] ")
     }
 
     /// Whether the last write of the key is of this acquisition, expired or not.

@@ -63,8 +63,11 @@ async fn a_lock_is_renewed_until_it_is_dropped_removed_or_out_of_reach() {
 async fn each_region_has_its_own_lock_whose_numbers_grow_across_a_recovery() {
     let (mut cluster, us, eu) = Cluster::start_pair(1).await;
     let take = async |client: &Client| {
-        client.namespace("default").lock("job").ttl(LONG).wait(Duration::ZERO).await.unwrap()
+        let request = client.namespace("default").lock("job").regional();
+        request.ttl(LONG).wait(Duration::ZERO).await.unwrap()
     };
+    let unscoped = us.namespace("default").lock("job").await.unwrap_err().to_string();
+    assert!(unscoped.contains("must be global or regional"), "{unscoped}");
     let endpoints = [cluster.addresses("us"), cluster.addresses("eu")].concat();
     let either = tombolo_testing::connect(endpoints).await;
     let refused = either.namespace("default").lock("job").await.unwrap_err().to_string();
@@ -83,7 +86,7 @@ async fn each_region_has_its_own_lock_whose_numbers_grow_across_a_recovery() {
 
     cluster.node("eu").stop_and_restore(&image).await;
     let eu = cluster.start_region("eu").await;
-    let other = || eu.namespace("default").lock("other").ttl(LONG);
+    let other = || eu.namespace("default").lock("other").regional().ttl(LONG);
     let waiter = tokio::spawn(other().into_future());
     assert_eq!(refusal(other().wait(Duration::from_secs(1)).await), "COUNTERS_WENT_BACK");
     assert!(!waiter.is_finished());

@@ -178,7 +178,7 @@ async fn a_client_fails_over_with_its_session_and_returns() {
     setup.wait_until_written_in("us", &keys).await;
     keys.put("first", "1").await.unwrap();
     keys.await_replication(1).await.unwrap();
-    let lock = keys.lock("job").ttl(Duration::from_secs(600)).await.unwrap();
+    let lock = keys.lock("job").regional().ttl(Duration::from_secs(600)).await.unwrap();
 
     setup.world.cluster.node("us").stop().await;
     assert_eq!(keys.get("first").await.unwrap().value().unwrap(), "1");

@@ -15,7 +15,7 @@ const LONG: Duration = Duration::from_secs(3600);
 const DAY_MS: i64 = 86_400_000;
 
 fn lock(world: &World, region: &str) -> AcquireLock {
-    world.client(region).namespace(NAME).lock("job").ttl(LONG).wait(TIMEOUT)
+    world.client(region).namespace(NAME).lock("job").regional().ttl(LONG).wait(TIMEOUT)
 }
 
 /// Takes and releases a lock, and returns its fencing number.

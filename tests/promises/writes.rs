@@ -93,7 +93,7 @@ async fn holders_take_turns_with_growing_numbers_while_leaders_change() {
 
     let take_turns = async |node: usize| {
         for _ in 0..3 {
-            let lock = keys.lock("job").ttl(LONG).await.unwrap();
+            let lock = keys.lock("job").regional().ttl(LONG).await.unwrap();
             let alone = holder.try_lock().expect("no other holder");
             numbers.lock().unwrap().push(lock.fencing_number());
             cluster.nodes[node].running().transfer_leadership(TIMEOUT).await;

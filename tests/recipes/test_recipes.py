@@ -162,7 +162,7 @@ def test_lock(recipe):
         return "old"
 
     recipe.prepare_for_regions()
-    recipe.edit("wait=0", "wait=0, global_=True")
+    recipe.edit("wait=0, regional=True", "wait=0, global_=True")
     us, eu = map(recipe.load, REGIONS)
     assert us.run_job(overtaken) == "the lock was lost"
     assert us.sql.execute("SELECT body FROM report").fetchall() == [("new",)]

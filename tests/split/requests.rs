@@ -233,8 +233,8 @@ async fn the_stock_is_sold_exactly_a_conflict_is_merged_and_fencing_numbers_rise
         let mut turns_after = 2;
         while turns_after > 0 {
             turns_after -= i32::from(is_split.get());
-            let lock =
-                us.namespace("default").lock("job").ttl(TIMEOUT).wait(TIMEOUT).await.unwrap();
+            let request = us.namespace("default").lock("job").regional();
+            let lock = request.ttl(TIMEOUT).wait(TIMEOUT).await.unwrap();
             assert!(fencing.replace(lock.fencing_number()) < lock.fencing_number());
             tokio::time::sleep(Duration::from_millis(50)).await;
             assert_eq!(fencing.get(), lock.fencing_number(), "another client has the lock");

@@ -184,7 +184,7 @@ async fn a_full_quota_blocks_neither_repair_nor_removals_nor_a_held_lock() {
     }
     stock.add("k", 5).await.unwrap();
     documents.put("k", r#"{"a":1,"b":2}"#).await.unwrap();
-    let lock = keys.lock("lock").await.unwrap();
+    let lock = keys.lock("lock").regional().await.unwrap();
     let full = with_quota(1, 1);
     tokio::join!(
         world.apply(
@@ -200,7 +200,7 @@ async fn a_full_quota_blocks_neither_repair_nor_removals_nor_a_held_lock() {
     // A new holder gets its data by a repair.
     assert_eq!(key_count(&world.client("eu").namespace("keys")).await, 11);
 
-    refusal(keys.lock("another").await, "QUOTA_EXCEEDED");
+    refusal(keys.lock("another").regional().await, "QUOTA_EXCEEDED");
     let dot = async || keys.get("lock@us").await.unwrap().versions[0].dot;
     let before = dot().await;
 
@@ -279,7 +279,7 @@ async fn every_write_of_a_client_gets_a_deadline_within_the_limit() {
     let error = refusal(keys.put("own", "v").ttl(2 * HOUR).await, "TTL_NOT_ALLOWED");
     assert!(error.to_string().contains("3600s, the `max_ttl`"), "{error}");
     refusal(keys.touch("own", 2 * HOUR).await, "TTL_NOT_ALLOWED");
-    refusal(keys.lock("lock").ttl(2 * HOUR).await, "TTL_NOT_ALLOWED");
+    refusal(keys.lock("lock").regional().ttl(2 * HOUR).await, "TTL_NOT_ALLOWED");
     // A deadline that is too late must not pass for one that has expired.
     let mut bulk = keys.bulk_writer().skip_expired();
     bulk.put_until("bulk", "v", SystemTime::now() + 2 * HOUR).await.unwrap();

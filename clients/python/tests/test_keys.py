@@ -198,17 +198,19 @@ def test_closing_ends_a_watch_that_waits(db, key):
 
 
 def test_locks(demo, db, key):
-    with db.lock(key, ttl=60, holder="the first") as first:
+    with pytest.raises(tombolo.InvalidArgumentError, match="global or regional"):
+        db.lock(key).acquire()
+    with db.lock(key, ttl=60, holder="the first", regional=True) as first:
         number = first.fencing_number
         assert first.held
         assert not first.wait_lost(0)
         with pytest.raises(tombolo.LockHeldError, match="the first"):
-            db.lock(key, wait=0).acquire()
-        other = command("lock", key, "--wait", "0s", "-e", demo.nodes["us-1"], "--", "true", check=False)
+            db.lock(key, wait=0, regional=True).acquire()
+        other = command("lock", key, "--regional", "--wait", "0s", "-e", demo.nodes["us-1"], "--", "true", check=False)
         assert other.returncode == 124
     assert not first.held
     # A renewal may take half of the time to live, which must outlast a stall and an election.
-    second = db.lock(key, ttl=12)
+    second = db.lock(key, ttl=12, regional=True)
     second.acquire()
     assert second.fencing_number > number
     expiry = db.read(f"{key}@us").versions[0].expire_time

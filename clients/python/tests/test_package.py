@@ -106,12 +106,12 @@ async def main():
     db = tombolo.asyncio.Client("localhost:7101", timeout=60)
     watch = await db.watch("unused").__aenter__()
     await watch.poll(0.05)
-    await db.lock("{key}1").acquire()
+    await db.lock("{key}1", regional=True).acquire()
 
 asyncio.run(main())
 db = tombolo.Client("localhost:7101", timeout=60)
 db.watch("unused").__enter__().poll(0.05)
-db.lock("{key}2").acquire()
+db.lock("{key}2", regional=True).acquire()
 """
     check_program(program, {"localhost:7101": demo.nodes["us-1"]}, tmp_path, path=installed)
 

@@ -62,7 +62,8 @@ def test_every_write_counts_once_and_reaches_every_watch(demo, connect, key, fau
 
 def test_an_unknown_outcome_is_repeated_with_its_request_id(demo, connect, key):
     clients = [connect(mode, demo.regions["us"], namespace="counter") for mode in MODES]
-    locks = [db.namespace("default").lock(f"{key}{number}", ttl=4) for number, db in enumerate(clients)]
+    spaces = [db.namespace("default") for db in clients]
+    locks = [space.lock(f"{key}{number}", ttl=4, regional=True) for number, space in enumerate(spaces)]
     in_both(lambda lock: lock.acquire(), locks)
 
     def unknown(db):

@@ -19,7 +19,7 @@ def add():
         sums.append(counters.incr(key))
 
 
-with db.lock(key, ttl=600) as lock, db.watch(key + ":") as watch, counters.bulk_writer() as writer:
+with db.lock(key, ttl=600, regional=True) as lock, db.watch(key + ":") as watch, counters.bulk_writer() as writer:
     writer.mutate(key, tombolo.Operations().incr())
     thread = threading.Thread(target=add, daemon=True)
     thread.start()

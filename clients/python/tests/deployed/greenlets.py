@@ -9,7 +9,7 @@ import gevent.util
 import tombolo
 
 key = os.environ["KEY"]
-with tombolo.Client(os.environ["ADDRESS"], timeout=60) as db, db.lock(key, ttl=600):
+with tombolo.Client(os.environ["ADDRESS"], timeout=60) as db, db.lock(key, ttl=600, regional=True):
     watches = [db.watch(key + ":").__enter__() for _ in range(15)]
     waiting = [gevent.spawn(watch.poll, 60) for watch in watches]
     gevent.joinall([gevent.spawn(db.namespace("counter").incr, key) for _ in range(50)], raise_error=True)

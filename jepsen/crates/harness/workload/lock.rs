@@ -30,7 +30,7 @@ pub(crate) async fn run(mut worker: Worker, role: Role, pace: Pace, keys: Keyspa
                 Operation { f: "acquire", key: format!("{name}@{scope}"), value: Value::Null };
             worker.record_call(&operation);
             let request = keys.lock(name).ttl(TTL).wait(WAIT);
-            let request = if is_global { request.global() } else { request };
+            let request = if is_global { request.global() } else { request.regional() };
             match request.await {
                 Ok(lock) => {
                     worker.record_read(&operation, json!(lock.fencing_number()), None);

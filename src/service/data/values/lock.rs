@@ -51,6 +51,7 @@ impl LockCommit<'_> {
         self,
         message: &pb::CommitRequest,
     ) -> Result<pb::CommitResponse, Status> {
+        self.check_scope()?;
         let (epoch, target) = (self.epoch(), (self.shard, self.namespace.id, &self.lock.key[..]));
         let (regions, call) = (&self.values.regions, self.call);
         let on_leader = || async {
@@ -74,6 +75,24 @@ impl LockCommit<'_> {
             return Err(Reason::OutcomeUnknown.status("the lock was not confirmed in time", &[]));
         }
         Ok(response)
+    }
+
+    /// Refuses a lock that would have a holder in each region, unless its client wants that.
+    fn check_scope(&self) -> Result<(), Status> {
+        if self.lock.action != LockAction::Take || self.lock.names_scope() {
+            return Ok(());
+        }
+        let topology = self.gateway().topology();
+        let policy = topology.policies.in_force(self.namespace);
+        if policy.version.settings.holders(&topology.regions()).len() < 2 {
+            return Ok(());
+        }
+        let name = &self.namespace.name;
+        let text = format!(
+            "several regions hold namespace `{name}`, so a lock must be global or regional: `global` allows one \
+             holder in all regions, and `regional` one in each region"
+        );
+        Err(Reason::RequestInvalid.status(text, &[("namespace", name.clone())]))
     }
 
     /// Whether an acquisition has met an earlier attempt: in a home of release 0.3, or after a stall.

@@ -190,7 +190,15 @@ class Lock:
     """
 
     def __init__(
-        self, scope: Scope, name: bytes, ttl: Duration, wait: Duration | None, holder: str | None, is_global: bool
+        self,
+        scope: Scope,
+        name: bytes,
+        ttl: Duration,
+        wait: Duration | None,
+        holder: str | None,
+        *,
+        is_global: bool,
+        is_regional: bool,
     ) -> None:
         # A session would only make renewals wait for other regions.
         self._scope = replace(scope, session=None, consistency=None)
@@ -199,6 +207,7 @@ class Lock:
         self._wait = math.inf if wait is None else encode.seconds(wait, "wait")
         self._holder = holder
         self._is_global = is_global
+        self._is_regional = is_regional
         self._lease: _Lease | None = None
         if not name:
             raise InvalidArgumentError("the name of the lock is empty")
@@ -290,6 +299,8 @@ class Lock:
             trip = Trip(scope.router, scope.timeout())
             suffix = b"@" + (await call(trip, methods.GET_CLUSTER, cluster_pb2.GetClusterRequest())).region.encode()
         holder = self._holder or f"process {os.getpid()}"
+        if self._is_regional:
+            holder += " [regional]"
         value = f"{holder} [ttl={round(self._ttl * 1000)}ms] ({secrets.token_hex(16)})"
         return _Lease(scope, self._name + suffix, value, self._ttl)
 

@@ -210,13 +210,18 @@ class Namespace(Keys):
         wait: Duration | None = None,
         holder: str | None = None,
         global_: bool = False,
+        regional: bool = False,
     ) -> Lock:
-        """A lock among the clients of one region: with several, the first. The rule must be `lww` or `siblings`.
+        """A lock with a fencing number. The rule must be `lww` or `siblings`.
 
         `ttl` is how long it outlasts a holder that has crashed, `wait` limits the wait for it, and `holder` describes
-        this process to others that wait. With `global_`, it holds across regions, and the namespace needs a home.
+        this process to others that wait.
+
+        If several regions hold the namespace, name the scope. With `global_`, the lock holds across regions, and the
+        namespace needs a home. With `regional`, it excludes only the clients of one region: with several, the first.
         """
-        return Lock(self._scope, encode.data(name, "the name of a lock"), ttl, wait, holder, global_)
+        key = encode.data(name, "the name of a lock")
+        return Lock(self._scope, key, ttl, wait, holder, is_global=global_, is_regional=regional)
 
     @property
     def conflicts(self) -> Conflicts:
