@@ -144,6 +144,10 @@ pub const BOUNDED_DELETIONS: u32 = FIFTH;
 pub const WITNESSES: u32 = SIXTH;
 /// A role or token can have the grant [`crate::access::Verb::Backup`].
 pub const BACKUP_GRANTS: u32 = SIXTH;
+/// A put without a context records the siblings that it replaces ([`crate::ledger::Cause::Blind`]).
+pub const BLIND_PUTS: u32 = SIXTH;
+/// The write of a maximum or minimum compares whole numbers by their value.
+pub const NUMERIC_EXTREMES: u32 = SIXTH;
 
 /// The code of the newest level that this version supports.
 pub const NEWEST: u32 = SIXTH;

@@ -31,10 +31,14 @@
 //! Not here: the execution of operations ([`mod@crate::execute`]), the storage of elements
 //! (`tombolo-storage`), and pagination (`tombolo-service`).
 
+pub(crate) mod order;
+
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use self::order::ExtremeOrder;
 pub use crate::command::typed::{
     Action, ELEMENTS_MAX, Mutation, MutationError, RejectedMutation, can_expire, permits,
 };
@@ -190,11 +194,14 @@ pub(crate) fn share_amount(record: &Record) -> i128 {
 }
 
 /// Whether `data` is a greater maximum, or a smaller minimum, than `present`.
-pub(crate) fn is_more_extreme(kind: Kind, data: &Bytes, present: &Bytes) -> bool {
-    match kind {
-        Kind::Min => data < present,
-        Kind::Max | Kind::Register | Kind::Counter | Kind::Set | Kind::Flag => data > present,
-    }
+pub(crate) fn is_more_extreme(
+    kind: Kind,
+    data: &Bytes,
+    present: &Bytes,
+    order: ExtremeOrder,
+) -> bool {
+    let wanted = if kind == Kind::Min { Ordering::Less } else { Ordering::Greater };
+    order.compare(data, present) == wanted
 }
 
 fn values(record: &Record) -> impl Iterator<Item = (&Sibling, &Bytes)> {
@@ -207,8 +214,13 @@ pub(crate) fn latest_assignment(record: &Record) -> Option<(&Sibling, &Bytes)> {
 }
 
 /// The maximum or minimum that a record holds.
-pub(crate) fn extreme(record: &Record, kind: Kind) -> Option<(&Sibling, &Bytes)> {
-    values(record).reduce(|best, it| if is_more_extreme(kind, it.1, best.1) { it } else { best })
+pub(crate) fn extreme(
+    record: &Record,
+    kind: Kind,
+    order: ExtremeOrder,
+) -> Option<(&Sibling, &Bytes)> {
+    values(record)
+        .reduce(|best, next| if is_more_extreme(kind, next.1, best.1, order) { next } else { best })
 }
 
 /// A typed value, or a part of one.
@@ -352,7 +364,7 @@ impl Assembly {
             }
             (Part::Whole(kind), entry) => {
                 let data = match kind {
-                    Kind::Max | Kind::Min => extreme(record, *kind),
+                    Kind::Max | Kind::Min => extreme(record, *kind, ExtremeOrder::Numbers),
                     _ => record.live_at(self.now).max_by_key(|(held, _)| held.order()),
                 };
                 if let Some((shown, data)) = data {

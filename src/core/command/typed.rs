@@ -89,6 +89,8 @@ pub enum MutationError {
     Insufficient,
     /// There is no counter to touch.
     Absent,
+    /// A maximum or minimum would put two numbers in the wrong order. Needs release level 6.
+    Incomparable,
     Document(Refusal),
 }
 
@@ -267,6 +269,7 @@ impl Codec for MutationError {
             Self::TooManyElements => writer.u8(4),
             Self::Insufficient => writer.u8(5),
             Self::Absent => writer.u8(6),
+            Self::Incomparable => writer.u8(7),
             Self::Document(refusal) => {
                 writer.u8(20);
                 refusal.encode(writer);
@@ -283,6 +286,7 @@ impl Codec for MutationError {
             4 => Self::TooManyElements,
             5 => Self::Insufficient,
             6 => Self::Absent,
+            7 => Self::Incomparable,
             20 => Self::Document(Refusal::decode(reader)?),
             tag => return Err(reader.invalid(u64::from(tag))),
         })

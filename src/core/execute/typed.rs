@@ -30,7 +30,7 @@ use crate::{
     record::{Content, Count, Delta, Eviction, Record, Rule, Sibling},
     typed::{
         SHARES_MAX, Share, extreme, is_more_extreme, is_visible, kind_of, last_deletion,
-        latest_assignment, share_amount, share_in, touched,
+        latest_assignment, order::ExtremeOrder, share_amount, share_in, touched,
     },
     vector::VersionVector,
 };
@@ -88,8 +88,8 @@ pub(super) fn mutate<S: ShardState>(
             return clear(plan, &Mutation { context: None, ..mutation.clone() });
         }
         Action::Clear => return clear(plan, mutation),
-        Action::Maximum(data) => return write_extreme(plan, mutation, Kind::Max, data).map(Ok),
-        Action::Minimum(data) => return write_extreme(plan, mutation, Kind::Min, data).map(Ok),
+        Action::Maximum(data) => return write_extreme(plan, mutation, Kind::Max, data),
+        Action::Minimum(data) => return write_extreme(plan, mutation, Kind::Min, data),
         Action::Insert(member) => (Part::Member(member.clone()), value(Bytes::new())),
         Action::Remove(member) => (Part::Member(member.clone()), Content::Tombstone),
         Action::Assign(data) => (Part::Whole(Kind::Register), value(data.clone())),
@@ -316,19 +316,24 @@ fn write_extreme<S: ShardState>(
     mutation: &Mutation,
     kind: Kind,
     data: &Bytes,
-) -> Result<WriteResult, S::Error> {
+) -> Result<Result<WriteResult, MutationError>, S::Error> {
     let key = key_of(mutation, Part::Whole(kind));
     let record = plan.record(&key)?;
-    if let Some((held, present)) = extreme(&record, kind)
-        && !is_more_extreme(kind, data, present)
+    let order = ExtremeOrder::at_level(plan.level());
+    let present = extreme(&record, kind, order);
+    if present.is_some_and(|(_, present)| order.misjudges(data, present)) {
+        return Ok(Err(MutationError::Incomparable));
+    }
+    if let Some((held, present)) = present
+        && !is_more_extreme(kind, data, present, order)
     {
         let (dot, time, context) = (held.dot, held.time, VersionVector::new());
-        return Ok(WriteResult { dot, time, context, conflict: false, sum: None });
+        return Ok(Ok(WriteResult { dot, time, context, conflict: false, sum: None }));
     }
     let content = Content::value(data.clone());
     let replacement = replacement(&record, kind, &content, plan.actor(), mutation.context.as_ref());
     let written = plan.write(record, key, content, replacement);
-    Ok(WriteResult { conflict: false, ..written })
+    Ok(Ok(WriteResult { conflict: false, ..written }))
 }
 
 /// Deletes a value, or a field and all fields under it.

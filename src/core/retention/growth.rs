@@ -13,7 +13,7 @@ use crate::{
     hlc::HybridTime,
     id::{Actor, Dot},
     record::{Delta, Record, Rule, Sibling},
-    typed::{Action, ELEMENTS_MAX, Mutation, extreme, is_more_extreme},
+    typed::{Action, ELEMENTS_MAX, Mutation, extreme, is_more_extreme, order::ExtremeOrder},
 };
 
 /// The data that a write would change.
@@ -190,8 +190,10 @@ impl Elements {
         {
             let remains =
                 |(held, _): &(&Sibling, _)| element.values.iter().any(|it| it.0 == Some(held.dot));
-            let present = extreme(&element.before, kind).filter(remains);
-            if present.is_some_and(|(_, present)| !is_more_extreme(kind, data, present)) {
+            let present = extreme(&element.before, kind, ExtremeOrder::Numbers).filter(remains);
+            if present.is_some_and(|(_, present)| {
+                !is_more_extreme(kind, data, present, ExtremeOrder::Numbers)
+            }) {
                 return Ok(());
             }
             // An earlier one of the same write may win.

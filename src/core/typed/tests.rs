@@ -66,6 +66,7 @@ pub(crate) fn any_mutation_error() -> impl Strategy<Value = MutationError> {
         kind.prop_map(MutationError::OtherKind),
         Just(MutationError::TooManyElements),
         Just(MutationError::Insufficient),
+        Just(MutationError::Incomparable),
     ]
 }
 
@@ -458,15 +459,19 @@ fn an_enable_survives_a_disable_that_had_not_seen_it() {
 }
 
 #[test]
-fn maxima_and_minima_are_compared_bytewise() {
+fn maxima_and_minima_of_whole_numbers_are_compared_by_value() {
     for (rule, action, expected) in [
-        (Rule::Max, Action::Maximum as fn(Bytes) -> Action, "9"),
-        (Rule::Min, Action::Minimum as fn(Bytes) -> Action, "10"),
+        (Rule::Max, Action::Maximum as fn(Bytes) -> Action, "10"),
+        (Rule::Min, Action::Minimum as fn(Bytes) -> Action, "5"),
     ] {
         let (mut us, mut eu) = pair(rule);
+        eu.state.level = crate::level::NUMERIC_EXTREMES;
         us.mutate(on("k", &[], action(bytes("5"))));
         eu.mutate(on("k", &[], action(bytes("9"))));
         eu.mutate(on("k", &[], action(bytes("10"))));
+        eu.mutate(on("signed", &[], action(bytes("-1"))));
+        let refusal = eu.expect_rejection(on("signed", &[], action(bytes("-2"))));
+        assert_eq!(refusal, MutationError::Incomparable);
         sync(&mut us, &mut eu);
         let kind = Kind::of_rule(rule).unwrap();
         assert_eq!(us.read("k", &[]), [Value::of_data(kind, bytes(expected))]);

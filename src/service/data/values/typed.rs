@@ -553,6 +553,13 @@ pub(crate) fn refusal_status(
         MutationError::Document(refusal) => super::documents::refusal_status(refusal),
         MutationError::Absent => Reason::TypeMismatch
             .status(with_path("there is no counter to touch".to_owned()), &metadata),
+        MutationError::Incomparable => {
+            let text =
+                with_path(format!("`{operation}` cannot compare this number with the stored one"));
+            let remedy = "use whole numbers without a sign, such as cents, or add an offset";
+            Reason::RequestInvalid
+                .status(format!("{text}, because of a sign or a fraction; {remedy}"), &metadata)
+        }
         MutationError::Insufficient => Reason::CounterInsufficient
             .status("the subtraction would take the bounded counter below zero", &metadata),
         MutationError::TooManyElements => {
