@@ -89,10 +89,11 @@ def test_documents_are_objects(create, db, key):
             call()
 
 
-def test_ignored_formats_are_logged_and_can_be_enforced(create, caplog):
+def test_a_schema_says_whether_its_formats_are_enforced(create):
     schema = {"$schema": "http://json-schema.org/draft-07/schema#", "properties": {"mail": {"format": "email"}}}
-    people = create("json", schema=schema)
-    assert "formats are ignored: `email`" in caplog.text
+    people = create("json", schema={**schema, "x-enforce-formats": False})
+    with pytest.raises(tombolo.TomboloError, match="check nothing: `email`"):
+        change(people, schema=schema)
     people.put_json("ada", {"mail": "none"})
 
     assert change(people, schema={**schema, "x-enforce-formats": True}).warnings == ()

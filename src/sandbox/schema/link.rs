@@ -57,6 +57,13 @@ struct Context {
     is_observed: bool,
 }
 
+/// In the root of a schema: unknown keywords and formats are meant to check nothing.
+const IGNORE_UNKNOWN: &str = "x-ignore-unknown";
+/// Keywords that describe or structure a schema, in the drafts, in OpenAPI and in generators.
+const ANNOTATIONS: &str = "$anchor $comment $defs $id $ref $schema $vocabulary contentEncoding contentMediaType \
+    contentSchema default definitions deprecated description discriminator example examples externalDocs id \
+    markdownDescription readOnly title writeOnly xml";
+
 struct Linker<'a> {
     places: Places<'a>,
     /// The root, and what becomes its `$defs`.
@@ -112,7 +119,12 @@ pub(crate) fn link(root: &Value, level2_targets: Option<Targets>) -> Result<Link
     let name_cost = |pattern: &str| linker.name_costs.get(pattern).copied().unwrap_or(0);
     let shape = Graph::of(&schema, &limits, &name_cost).and_then(|it| it.shape());
     let shape = shape.map_err(|(pointer, problem)| at(&linker.origin(&pointer), &problem))?;
-    Ok(Linked { schema, shape, warnings: linker.warnings(), checks: linker.checks })
+    Ok(Linked {
+        schema,
+        shape,
+        warnings: linker.warnings(root[IGNORE_UNKNOWN] == true),
+        checks: linker.checks,
+    })
 }
 
 impl<'a> Linker<'a> {
@@ -209,6 +221,7 @@ impl<'a> Linker<'a> {
             return Err(self.error(schema, problem));
         }
         if let Some(reference) = keywords.get("$ref").filter(|_| draft <= Draft::Draft7) {
+            keywords.iter().for_each(|(keyword, value)| self.ignore(keyword, value));
             return self.add_reference(schema, ("$ref", reference), context, out);
         }
         self.grow(keywords.len() as u64)?;
@@ -216,12 +229,7 @@ impl<'a> Linker<'a> {
             match keyword.as_str() {
                 "$defs" | "definitions" | "$id" | "$anchor" => {}
                 "contentEncoding" | "contentMediaType" | "contentSchema" => {}
-                _ if !draft.is_known_keyword(keyword) => {
-                    let is_nullable = keyword == "nullable" && *value == true;
-                    if is_nullable || Draft::Draft202012.is_known_keyword(keyword) {
-                        self.ignored_keywords.insert(keyword);
-                    }
-                }
+                _ if !draft.is_known_keyword(keyword) => self.ignore(keyword, value),
                 "$recursiveRef" if draft != Draft::Draft201909 => {
                     return Err(
                         self.error(schema, "`$recursiveRef` needs the `$schema` of 2019-09")
@@ -249,6 +257,16 @@ impl<'a> Linker<'a> {
             also(out, branch);
         }
         Ok(())
+    }
+
+    /// Notes a keyword that checks nothing, unless nobody expects a check of it.
+    fn ignore(&mut self, keyword: &'a str, value: &Value) {
+        let is_annotation = keyword.starts_with("x-")
+            || ANNOTATIONS.split_whitespace().any(|name| name == keyword)
+            || (keyword == "nullable" && *value == false);
+        if !is_annotation {
+            self.ignored_keywords.insert(keyword);
+        }
     }
 
     fn add_reference(
@@ -328,21 +346,25 @@ impl<'a> Linker<'a> {
         Ok(())
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self, ignores_unknown: bool) -> Vec<String> {
         let list = |names: &BTreeSet<&str>| {
             let shown = names.iter().take(NAMES_MAX).map(|it| format!("`{}`", shortened(it)));
             let rest = (NAMES_MAX < names.len()).then(|| "...".to_owned());
             (!names.is_empty()).then(|| shown.chain(rest).collect::<Vec<_>>().join(", "))
         };
-        let formats = list(&self.ignored_formats).map(|names| match self.enforces_formats {
-            Some(_) => format!("the schema has unknown formats, which are ignored: {names}"),
-            None => format!(
-                "the schema's formats are ignored: {names}; to enforce them, add \
-                 `\"{ENFORCE_FORMATS}\": true` to its root, or use --enforce-formats"
-            ),
+        let remedy = format!("correct them, or add `\"{IGNORE_UNKNOWN}\": true` to its root");
+        let formats = list(&self.ignored_formats).and_then(|names| match self.enforces_formats {
+            Some(_) if ignores_unknown => None,
+            Some(_) => Some(format!(
+                "the schema has unknown formats, which check nothing: {names}; {remedy}"
+            )),
+            None => Some(format!(
+                "the schema's formats check nothing: {names}; use --enforce-formats, or add \
+                 `\"{ENFORCE_FORMATS}\"` with true or false to its root"
+            )),
         });
-        let keywords = list(&self.ignored_keywords).map(|names| {
-            format!("the schema's draft lacks these keywords, which are ignored: {names}")
+        let keywords = list(&self.ignored_keywords).filter(|_| !ignores_unknown).map(|names| {
+            format!("in the schema's draft, these keywords check nothing: {names}; {remedy}")
         });
         formats.into_iter().chain(keywords).collect()
     }

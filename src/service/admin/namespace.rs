@@ -191,6 +191,7 @@ impl NamespaceApi {
             self.check_encrypted_holders(&Settings::default(), &wanted.settings, call.deadline)
                 .await?;
         }
+        files.check_new_schema(&self.gateway).await?;
         let attachments = files.contents();
         let change = PolicyChange { name, etag: String::new(), author, validate_only, attachments };
         let created = self.gateway.catalog().create_with_policy(

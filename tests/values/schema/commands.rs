@@ -62,7 +62,13 @@ async fn settings_are_applied_exported_removed_and_rolled_back() {
         let apply = "ctl namespace apply -f files/orders.toml -o table";
         shell.shows(apply, "unchanged, at version 1").await;
     }
-    shell.run("ctl namespace update first --max-ttl 10y").await.succeeds();
+    shell.run("ctl namespace update first --max-ttl 10y --wait").await.succeeds();
+    shell.run("put k v --ttl 5y -n first").await.succeeds();
+    shell.run("ctl namespace update first --max-ttl 6y --wait").await.succeeds();
+    let shorten = "ctl namespace update first --max-ttl 1y";
+    shell.run(shorten).await.fails(4, "such as key k");
+    shell.run(&format!("{shorten} --dry-run")).await.succeeds();
+    shell.run(&format!("{shorten} --accept exposure")).await.succeeds();
 
     shell.refuses("ctl namespace update orders", "a setting to change is required").await;
     shell.refuses("ctl namespace update orders --schema missing.json", "missing.json").await;
@@ -90,15 +96,25 @@ async fn settings_are_applied_exported_removed_and_rolled_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn formats_are_named_until_a_flag_or_a_policy_file_enforces_them() {
+async fn a_new_schema_must_say_what_becomes_of_its_formats_and_unknown_keywords() {
     let (world, directory) =
         (World::start_with(&[("us", 1)], |_| {}).await, tempfile::tempdir().unwrap());
     world.cluster.wait_for_newest_level().await;
     let shell = Shell::new(directory.path(), &world, "us");
     // The file is larger than a request.
     shell.write("day.json", &format!(r#"{{"format": {} "date"}}"#, " ".repeat(5 << 20)));
-    let created = shell.run("ctl namespace create days --schema day.json").await;
-    assert!(created.err.contains("warning: the schema's formats are ignored: `date`"));
+    shell.refuses("ctl namespace create days --schema day.json", "check nothing: `date`").await;
+    shell.write("loose.json", r#"{"format": "date", "x-enforce-formats": false}"#);
+    shell.run("ctl namespace create days --schema loose.json").await.succeeds();
+    let misspelled = r#"{"minimun": 1}"#;
+    shell.write("typo.json", misspelled);
+    shell.refuses("ctl namespace update days --schema typo.json", "check nothing: `minimun`").await;
+    // A schema of a backup is accepted, and from then on it can be applied again.
+    world.create("old", pb::Rule::Lww, held_by_all()).await;
+    let request = update("old", with_schema(held_by_all(), misspelled), &[]);
+    let restore = pb::UpdateNamespaceRequest { restores_schema: true, ..request.clone() };
+    world.client("us").admin().update_namespace(restore).await.unwrap();
+    assert!(!world.client("us").admin().update_namespace(request).await.unwrap().changed);
     let days = world.client("us").namespace("days");
     days.put("a", r#""2026-02-30""#).await.unwrap();
 

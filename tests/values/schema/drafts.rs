@@ -15,6 +15,8 @@ pub(super) fn large_schema() -> String {
     let schema = json!({
         "$schema": "http://json-schema.org/draft-07/schema#",
         "$ref": "#/components/Order",
+        "x-enforce-formats": false,
+        "x-ignore-unknown": true,
         "components": {"Order": {"properties": fields, "dependencies": {"link": ["quantity"]}}},
         "description": "a".repeat(2_000_000),
     });
@@ -44,7 +46,7 @@ async fn a_new_kind_of_schema_waits_for_the_upgrade_of_all_regions_and_then_chec
     }
     cluster.wait_for_newest_level().await;
     let reply = eu.admin().update_namespace(request.clone()).await.unwrap();
-    assert!(reply.plan.unwrap().warnings[0].contains("formats are ignored: `uri`"));
+    assert!(reply.changed && reply.plan.unwrap().warnings.is_empty());
     assert!(!eu.admin().update_namespace(request).await.unwrap().changed);
 
     let orders = eu.namespace("orders");

@@ -76,8 +76,11 @@ impl TargetNamespace {
     pub(super) async fn finish(self, client: &Client, io: &mut Io) -> Result<(), Failure> {
         let Some(namespace) = self.pending else { return Ok(()) };
         let (name, waiting) = (namespace.name.clone(), Waiting::with_timeout(TIMEOUT).quick());
-        let request =
-            v1::UpdateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
+        let request = v1::UpdateNamespaceRequest {
+            namespace: Some(namespace),
+            restores_schema: true,
+            ..Default::default()
+        };
         while let Err(error) = client.admin().update_namespace(request.clone()).await {
             if error.reason() != Some("POLICY_BUSY") || !waiting.next_poll().await {
                 let place = format!("`{name}` has its values, but not the policy in the backup");

@@ -15,7 +15,7 @@ fn each_draft_has_its_own_meaning() {
     let conditional = |draft| json!({"$schema": draft, "if": {"const": 1}, "then": false});
     assert_verdicts(&conditional(DRAFT_7), json!([2]), json!([1]));
     assert_verdicts(&conditional(DRAFT_6), json!([1, 2]), json!([]));
-    assert!(compile(&conditional(DRAFT_6)).warnings()[0].ends_with("ignored: `if`, `then`"));
+    assert!(compile(&conditional(DRAFT_6)).warnings()[0].contains("nothing: `if`, `then`;"));
     let beside =
         |draft| json!({"$schema": draft, "$ref": "#/a", "a": {"minimum": 1}, "maximum": 1});
     assert_verdicts(&beside(DRAFT_7), json!([1, 2]), json!([0]));
@@ -61,16 +61,27 @@ fn the_habits_of_generators_are_understood() {
 }
 
 #[test]
+fn keywords_that_check_nothing_are_named_unless_they_only_describe() {
+    let mut schema =
+        json!({"title": "t", "x-own": 1, "properties": {"a": {"default": 1, "minimun": 1}}});
+    assert!(compile(&schema).warnings()[0].contains("nothing: `minimun`;"));
+    schema["x-ignore-unknown"] = true.into();
+    assert!(compile(&schema).warnings().is_empty());
+    let beside = json!({"$schema": DRAFT_7, "$ref": "#/definitions/a", "definitions": {"a": {}}, "maximum": 1});
+    assert!(compile(&beside).warnings()[0].contains("nothing: `maximum`;"));
+}
+
+#[test]
 fn formats_are_enforced_on_request_and_otherwise_named() {
     let formats = ["email", "uuid", "color"].map(|it| json!({"format": it}));
     let mut schema = json!({"$schema": DRAFT_7, "items": formats});
     assert_verdicts(&schema, json!([["a", "b", "c"]]), json!([]));
-    assert!(compile(&schema).warnings()[0].contains("ignored: `color`, `email`, `uuid`;"));
+    assert!(compile(&schema).warnings()[0].contains("nothing: `color`, `email`, `uuid`;"));
     schema[ENFORCE_FORMATS] = false.into();
     assert!(compile(&schema).warnings().is_empty());
 
     let enforced = Schema::compile(&with_enforced_formats(schema.to_string().as_bytes())).unwrap();
-    assert_eq!(enforced.warnings(), ["the schema has unknown formats, which are ignored: `color`"]);
+    assert!(enforced.warnings()[0].contains("unknown formats, which check nothing: `color`;"));
     assert!(violation(&enforced, r#"["a@example.com", 1, "c"]"#).is_none());
     let it = violation(&enforced, r#"["a@example.com", "secret"]"#).unwrap();
     assert_eq!(

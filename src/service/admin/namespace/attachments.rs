@@ -84,6 +84,18 @@ impl Files {
         Ok(files)
     }
 
+    /// Refuses a schema that checks less than it says, unless the catalog has accepted it before.
+    pub(super) async fn check_new_schema(&self, gateway: &Gateway) -> Result<(), Status> {
+        let Some(schema) = self.schema.as_ref().filter(|_| !self.warnings.is_empty()) else {
+            return Ok(());
+        };
+        let stored = gateway.shards().attachment(&AttachmentId::of(schema)).await;
+        match stored.map_err(|error| gateway.status(error))? {
+            Some(_) => Ok(()),
+            None => Err(invalid(self.warnings.join("; "))),
+        }
+    }
+
     pub(super) fn contents(&self) -> Vec<Bytes> {
         self.schema.iter().chain(&self.merge).cloned().collect()
     }

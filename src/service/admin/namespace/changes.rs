@@ -142,6 +142,9 @@ impl NamespaceApi {
                 .await?;
             }
             let files = Files::of_request(&self.values, new, &paths, call.deadline).await?;
+            if !message.restores_schema {
+                files.check_new_schema(&self.gateway).await?;
+            }
             let change = &PolicyChange { attachments: files.contents(), ..change.clone() };
             let (catalog, options) = (self.gateway.catalog(), (consent, message.stepwise));
             let outcome = match catalog.update_policy(change, wanted, options, call.deadline).await
