@@ -90,6 +90,7 @@ fn row(write: &v1::HistoryWrite) -> [String; 8] {
     let value = match write.value.as_ref().and_then(|value| value.kind.as_ref()) {
         Some(v1::value::Kind::Data(data)) => show_value_of(data, write.value_bytes),
         Some(v1::value::Kind::Counter(total)) => total.to_string(),
+        None if write.value_withheld => "(withheld)".to_owned(),
         Some(_) | None => String::new(),
     };
     [
@@ -135,6 +136,7 @@ fn explain(write: &v1::HistoryWrite) -> String {
                 v1::ConflictCause::Deadline => "not settled in time",
                 v1::ConflictCause::Epoch => "written by a former home",
                 v1::ConflictCause::Merged => "an input of the merge function",
+                v1::ConflictCause::Blind => "replaced by a put without a context",
                 v1::ConflictCause::Unspecified => "unknown cause",
             };
             format!("lost to {} ({why}), conflict {}", name(winner), write.conflict_id)
@@ -165,6 +167,8 @@ struct WriteJson {
     kind: &'static str,
     value_bytes: String,
     value_truncated: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    value_withheld: bool,
     state: &'static str,
     supersedes: Vec<DotJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -219,6 +223,7 @@ impl WriteJson {
             kind: write.kind().as_str_name(),
             value_bytes: write.value_bytes.to_string(),
             value_truncated: write.value_truncated,
+            value_withheld: write.value_withheld,
             state: write.state().as_str_name(),
             supersedes: write.supersedes.iter().map(|&dot| Dot::from(dot).into()).collect(),
             overwritten_by: write.overwritten_by.as_ref().map(reference_json),

@@ -1,5 +1,6 @@
 //! The ledger: the durable record of every value that was dropped, by a conflict rule, because a
-//! key had too many siblings, because its review deadline passed, or as an input of a merge function.
+//! key had too many siblings, because its review deadline passed, as an input of a merge function, or
+//! because a put without a context replaced several siblings.
 //!
 //! An entry's id is derived from the namespace, the key and the loser's dot. So all regions derive
 //! the same id for the same loss, and replaying a change writes the same entry again.
@@ -128,9 +129,11 @@ pub enum Cause {
     Epoch,
     /// A merge function combined it with the other siblings. Only namespaces with a policy have one.
     Merged,
+    /// A put without a context replaced it together with the other siblings. Needs release level 6.
+    Blind,
 }
 
-variants!(Cause { 0 = Rule, 1 = Bound, 2 = Deadline, 3 = Epoch, 4 = Merged });
+variants!(Cause { 0 = Rule, 1 = Bound, 2 = Deadline, 3 = Epoch, 4 = Merged, 5 = Blind });
 
 /// A dropped value, which can be inspected and restored.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -587,7 +587,7 @@ pub struct Delta {
 }
 
 /// Siblings that a write removes without replacing them. Every region that held them records them
-/// in its ledger.
+/// in its ledger. Those of [`Cause::Blind`] are also superseded, so that watchers see them replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Eviction {
     pub dots: Vec<Dot>,
@@ -755,9 +755,9 @@ impl Record {
             return Vec::new();
         }
         self.context.add(incoming.dot);
-        self.siblings.retain(|held| !delta.supersedes.contains(&held.dot));
         let Eviction { dots, cause } = &delta.evicted;
         let evicted = self.remove_if(|held| dots.contains(&held.dot));
+        self.siblings.retain(|held| !delta.supersedes.contains(&held.dot));
         let outlived = self.remove_if(|held| seen.covers(held.dot) && outlives(incoming, held));
         let index = self.siblings.partition_point(|held| held.dot < incoming.dot);
         self.siblings.insert(index, incoming.clone());

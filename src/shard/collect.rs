@@ -13,6 +13,7 @@ mod deleted;
 mod erasure;
 mod kept;
 mod late;
+mod ledger;
 mod pace;
 mod repeats;
 pub(crate) mod requests;
@@ -33,11 +34,9 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     Command, Dot, HybridTime, MemberState, Members, NamespaceId, RegionId, RequestId, Rule,
     VersionVector,
-    annex::{AnnexChange, ChangeAnnex},
     catalog::Namespace,
-    command::{Close, Collect, Expire, RemoveConflicts, Settle, Trim},
+    command::{Close, Collect, Expire, Settle, Trim},
     document::may_be_extended,
-    ledger::LedgerPosition,
 };
 use tombolo_storage::StorageError;
 use tombolo_tasks::{Pass, blocking};
@@ -149,8 +148,6 @@ const REQUESTS_PER_COMMAND: usize = 4096;
 const TOMBSTONES_PER_COMMAND: usize = 256;
 /// The values deleted by one command become one change, which other regions apply as a whole.
 const VALUES_PER_COMMAND: usize = 128;
-/// Every replica reads each conflict before it removes it.
-const CONFLICTS_PER_COMMAND: usize = 1024;
 /// Few, because each settled key is written again with its value.
 const KEYS_PER_SETTLEMENT: usize = 16;
 /// A search for tombstones looks at the reports of other regions again after this time.
@@ -207,6 +204,7 @@ impl Collector {
                     ages: repeats::Ages::default(),
                     trim_delay: Mutex::default(),
                     erasures: Mutex::default(),
+                    ledger_checked: Mutex::new(HybridTime::ZERO),
                     progress: shards.cleanup.progress_of(kind, shard.id()),
                     shard,
                     kind,
@@ -243,6 +241,8 @@ struct Cleaner {
     ages: repeats::Ages,
     trim_delay: Mutex<TrimDelay>,
     erasures: Mutex<erasure::AllWaits>,
+    /// The end of the retention time in the last pass over old conflicts.
+    ledger_checked: Mutex<HybridTime>,
     kind: Garbage,
     config: CollectConfig,
     confirmer: Arc<dyn Confirmer>,
@@ -555,41 +555,6 @@ impl Cleaner {
             Some(_) => self.config.history_bytes.min(self.config.change_log_bytes),
             None => 0,
         }
-    }
-
-    /// Removes conflicts that were recorded before `before`, and the oldest ones beyond the budget,
-    /// including those of deleted namespaces.
-    async fn prune_conflicts(&self, before: HybridTime) -> Result<(), ShardError> {
-        let (shard, budget) = (&self.shard, self.config.ledger.bytes);
-        let search =
-            |&namespace: &NamespaceId| shard.store().search_conflicts(namespace, before, budget);
-        let remove = |&namespace: &NamespaceId, found: Vec<LedgerPosition>, _| {
-            let expired = found.iter().filter(|it| it.recorded_at < before).count() as u64;
-            let over_budget = found.len() as u64 - expired;
-            if over_budget > 0 {
-                tracing::warn!(
-                    shard = %shard.id(),
-                    %namespace,
-                    entries = over_budget,
-                    budget_bytes = budget,
-                    "the ledger exceeds its budget: removing its oldest conflicts early"
-                );
-            }
-            let counts = &self.shards.counts;
-            counts.conflicts_expired.inc_by(expired);
-            counts.conflicts_over_budget.inc_by(over_budget);
-            // First, so that no list lacks an entry without saying so.
-            let newest = found.iter().map(|it| it.recorded_at).max();
-            let note = newest.filter(|_| shard.has_annexes() && !shard.is_sealed()).map(|time| {
-                let (local, change) = (shard.actor(), AnnexChange::NotePruned(time));
-                Command::ChangeAnnex(Box::new(ChangeAnnex { namespace, local, change }))
-            });
-            let removals = commands(&found, CONFLICTS_PER_COMMAND, |entries| {
-                Command::RemoveConflicts(RemoveConflicts { namespace, entries })
-            });
-            note.into_iter().chain(removals).collect()
-        };
-        self.sweep(shard.store().ledger_sizes().into_keys().collect(), search, remove).await
     }
 }
 

@@ -11,7 +11,8 @@ use tombolo_settings::{KIB, Kind, MIB, TIB, defaults, duration, integer, setting
 settings! {
     /// Section `[ledger]`: limits on the conflicts that can be reviewed and settled.
     pub struct LedgerConfig {
-        /// How long conflicts are kept in the ledger.
+        /// How long conflicts are kept in the ledger at least. One that nobody has reviewed stays
+        /// until its value expires.
         pub retention: Duration = duration("7days", "1s"..="3650days"),
         /// Size of the ledger, per namespace and shard; beyond it, the oldest conflicts are removed
         /// early.

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use tombolo_core::{
     Actor, Change, Content, DecodeError, Dot, HybridTime, NamespaceId, Record, Rule, VersionVector,
     codec::{Codec, Reader, Writer},
+    document::node_key,
     element,
     ledger::{LedgerHead, LedgerId, LedgerPosition},
     record::{Delta, Sibling},
@@ -71,6 +72,8 @@ pub struct Position {
     seen: VersionVector,
     /// The last entry that was read of the ledger, which follows the log.
     ledger: Option<LedgerPosition>,
+    /// When a document last expired, with all writes of its fields until then.
+    expired_until: Option<HybridTime>,
 }
 
 impl Position {
@@ -83,6 +86,7 @@ impl Position {
             self.overwritten.encode(writer);
             self.seen.encode(writer);
             self.ledger.encode(writer);
+            self.expired_until.iter().for_each(|time| time.encode(writer));
         })
     }
 
@@ -99,6 +103,9 @@ impl Position {
                 overwritten: Codec::decode(reader)?,
                 seen: Codec::decode(reader)?,
                 ledger: Codec::decode(reader)?,
+                expired_until: (reader.remaining() > 0)
+                    .then(|| Codec::decode(reader))
+                    .transpose()?,
             })
         })
     }
@@ -131,6 +138,8 @@ pub struct Write {
     pub supersedes: Vec<Dot>,
     pub overwritten_by: Option<(Dot, HybridTime)>,
     pub fate: Fate,
+    /// Whether its value has expired, or it is the expiry of a value.
+    pub has_expired: bool,
     /// With the number of the client. Only while the log has the write.
     pub stamp: Option<Stamp>,
 }
@@ -179,6 +188,7 @@ impl ShardStore {
             overwritten: BTreeMap::new(),
             seen: VersionVector::new(),
             ledger: None,
+            expired_until: None,
         });
         let mut search = Search {
             store: self,
@@ -207,6 +217,12 @@ impl Search<'_> {
 
     fn list_current(&mut self) -> Result<(), StorageError> {
         let Query { namespace, key, .. } = self.query;
+        if self.query.rule == Rule::Json
+            && let Some(root) = self.store.record(*namespace, &node_key(key, &[]))?
+        {
+            let deadline = root.siblings().first().and_then(|held| root.expiry_of(held));
+            self.position.expired_until = deadline.filter(|&time| time <= self.query.now);
+        }
         let siblings = self.record.as_ref().map(|it| it.siblings().to_vec()).unwrap_or_default();
         let value_bytes_max = self.query.value_bytes_max.min(PAGE_BYTES / siblings.len().max(1));
         for sibling in siblings {
@@ -375,6 +391,9 @@ impl Search<'_> {
 
     fn add(&mut self, write: Write, seen: VersionVector) {
         let by = (write.sibling.dot, write.sibling.time);
+        if self.query.rule == Rule::Json && write.sibling.content.is_expiry() {
+            self.position.expired_until = self.position.expired_until.max(Some(write.sibling.time));
+        }
         self.position.overwritten.extend(write.supersedes.iter().map(|&dot| (dot, by)));
         self.position.seen.join(&seen);
         self.page_bytes += WRITE_BYTES + 2 * write.key.len() + 32 * write.supersedes.len();
@@ -383,7 +402,7 @@ impl Search<'_> {
     }
 
     fn into_page(self, is_last: bool) -> Page {
-        let Self { mut position, writes, unread_until, .. } = self;
+        let Self { mut position, writes, unread_until, query, .. } = self;
         let until = |actor| unread_until.get(actor).copied().unwrap_or(position.unread_until);
         let complete_since = position.unread.keys().map(until).max();
         position.unread_until = complete_since.unwrap_or(position.unread_until);
@@ -394,6 +413,14 @@ impl Search<'_> {
             position.overwritten.remove(&oldest);
         }
         let mut writes: Vec<Write> = writes.into_iter().map(|(write, _)| write).collect();
+        for Write { sibling, fate, has_expired, .. } in &mut writes {
+            // A touch moves the deadline of a counter's share without replacing it.
+            let is_share = matches!(sibling.content, Content::Count { .. });
+            *has_expired = sibling.content.is_expiry()
+                || (sibling.content.has_expired(query.now)
+                    && !(is_share && *fate == Fate::Current))
+                || Some(sibling.time) <= position.expired_until;
+        }
         writes.sort_by_key(|write| Reverse(write.sibling.time));
         Page { writes, next: (!is_last).then_some(position), complete_since }
     }
@@ -419,6 +446,7 @@ impl Write {
             supersedes,
             overwritten_by: None,
             fate,
+            has_expired: false,
             stamp: None,
         }
     }

@@ -1,6 +1,7 @@
 //! The history of a key, and reviews of conflicts.
 
 mod reviews;
+mod withheld;
 
 use prost::Message as _;
 use tombolo_client::{
@@ -274,6 +275,12 @@ async fn the_ledger_outlives_the_log_and_policies_grants_and_audit_apply() {
     let reader = connect(node, &plain, &reader).await.unwrap();
     let editor = connect(node, &plain, &editor).await.unwrap();
     reader.namespace("default").history("a").await.unwrap();
+    editor.namespace("default").put("a2", "old").await.unwrap();
+    editor.namespace("default").delete("a2").await.unwrap();
+    for (client, is_withheld) in [(&reader, true), (&editor, false)] {
+        let deleted = client.namespace("default").history("a2").await.unwrap().writes.remove(1);
+        assert_eq!((deleted.value.is_none(), deleted.value_withheld), (is_withheld, is_withheld));
+    }
     let denied = reader.namespace("default").history("b").await.unwrap_err();
     assert_eq!(denied.reason(), Some("PERMISSION_DENIED"));
     let review = async |client: &Client, id| client.conflicts("default").review(id).await;

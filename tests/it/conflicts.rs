@@ -387,7 +387,7 @@ async fn every_kind_of_read_returns_the_largest_siblings_of_two_regions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_ledger_drops_old_entries_and_entries_beyond_its_size() {
+async fn the_ledger_drops_old_reviewed_entries_and_entries_beyond_its_size() {
     let cluster = Cluster::start_configured(&US_AND_EU, 2, |config| {
         frequent_cleanup(config);
         if config.region == "us" {
@@ -399,13 +399,28 @@ async fn the_ledger_drops_old_entries_and_entries_beyond_its_size() {
     .await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     write_conflicting(&us, &eu, "default", &["a", "b"]).await;
-    wait_until("both regions have dropped both entries", async || {
+    let in_us = async || ids(&us, "default").await;
+    wait_until("us has both entries", async || in_us().await.len() == 2).await;
+    // A later entry, whose value expires, shows that the retention time of both has passed.
+    with_links_paused(&us, &eu, async || {
+        us.namespace("default").put("c", "brief").ttl(Duration::from_secs(3)).await.unwrap();
+        eu.namespace("default").put("c", "later").await.unwrap();
+    })
+    .await;
+    let by_age =
+        async || metric(&cluster.nodes[0], "tombolo_ledger_forgotten_total{reason=\"age\"}").await;
+    wait_until("us has dropped the expired value", async || by_age().await == 1.0).await;
+    wait_until("the unreviewed entries are left", async || in_us().await.len() == 2).await;
+    for id in in_us().await {
+        us.conflicts("default").review(id).await.unwrap();
+    }
+    wait_until("both regions have dropped all entries", async || {
         let mut dropped = 0.0;
         for (node, reason) in cluster.nodes.iter().zip(["age", "size"]) {
             let name = format!("tombolo_ledger_forgotten_total{{reason=\"{reason}\"}}");
             dropped += metric(node, &name).await;
         }
-        dropped == 4.0
+        dropped == 6.0
     })
     .await;
     for client in [&us, &eu] {
@@ -427,6 +442,8 @@ async fn a_repair_does_not_restore_dropped_ledger_entries() {
     .await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     write_conflicting(&us, &eu, "default", &["a"]).await;
+    wait_until("eu has the entry", async || ledger(&eu, "default").await.len() == 1).await;
+    eu.conflicts("default").review(&ids(&eu, "default").await[0]).await.unwrap();
     wait_until("eu has dropped the entry", async || {
         metric(&cluster.nodes[1], "tombolo_ledger_forgotten_total").await == 1.0
     })
@@ -534,6 +551,8 @@ async fn each_invalid_conflict_request_is_refused_with_its_own_reason() {
         restored.is_err_and(|error| error.reason() == Some("CONFLICT_EXPIRED"))
     })
     .await;
+
+    assert_eq!(orders.get(&brief.id).await.unwrap().conflict.unwrap().loser.unwrap().value, None);
 
     let address = format!("http://{}", cluster.addresses("us")[0]);
     let mut node =

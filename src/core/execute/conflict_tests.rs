@@ -117,6 +117,28 @@ fn replaced_values_are_not_recorded_as_lost() {
 }
 
 #[test]
+fn every_region_records_the_siblings_that_a_put_without_a_context_replaces() {
+    let run_at = |level, values: u64, content: Content, context: Option<VersionVector>| {
+        let mut us = MemoryState::default();
+        us.level = level;
+        (1..=values).for_each(|number| put_blind(&mut us, 1, number, format!("v{number}")));
+        run(&mut us, &write(1, 20, Rule::Siblings, content, context));
+        let mut eu = MemoryState::default();
+        pull(&mut eu, &us, 2, 30, Rule::Siblings);
+        assert_eq!(ledger_of(&us), ledger_of(&eu));
+        assert!(siblings(&eu).len() <= 1);
+        Vec::from_iter(ledger_of(&eu).into_iter().map(|(_, _, cause)| cause))
+    };
+    let level = crate::level::BLIND_PUTS;
+    let put = || Content::value("new");
+    assert_eq!(run_at(level, 2, put(), None), [Cause::Blind; 2]);
+    assert_eq!(run_at(level, 1, put(), None), [], "an ordinary overwrite");
+    assert_eq!(run_at(level, 2, put(), Some([(actor(1), 2)].into_iter().collect())), []);
+    assert_eq!(run_at(level, 2, Content::Tombstone, None), []);
+    assert_eq!(run_at(crate::level::FIFTH, 2, put(), None), []);
+}
+
+#[test]
 fn a_deletion_does_not_evict_siblings() {
     let mut us = MemoryState::default();
     for number in 1..=16 {

@@ -28,6 +28,7 @@ use crate::{
     id::Dot,
     key::BATCH_OPERATIONS_MAX,
     ledger::Cause,
+    level,
     record::{Content, Eviction, Record, Rule, Sibling},
     request::RequestKey,
     vector::VersionVector,
@@ -296,7 +297,15 @@ pub(super) fn plan_all<S: ShardState>(
         } else {
             excess_siblings(write, &record, &supersedes, content)
         };
-        let evicted = Eviction::new(excess, Cause::Bound);
+        let evicted = if is_blind_put(write, key, content, context.as_ref())
+            && level::BLIND_PUTS <= state.level()
+            && record.live_at(write.time).nth(1).is_some()
+        {
+            let unseen = record.live_at(write.time).map(|(held, _)| held.dot);
+            Eviction::new(unseen.collect(), Cause::Blind)
+        } else {
+            Eviction::new(excess, Cause::Bound)
+        };
         let replacement = Replacement { supersedes, evicted };
         results.push(plan.write(record, key.clone(), content.clone(), replacement));
     }
@@ -336,6 +345,22 @@ pub(super) fn execute_plan<S: ShardState>(
         result.context = state.frontier(write.namespace);
     }
     first
+}
+
+/// Whether this is a put under `siblings` that shows no read of the key, by its own context or that of a check.
+fn is_blind_put(
+    write: &Write,
+    key: &Bytes,
+    content: &Content,
+    context: Option<&VersionVector>,
+) -> bool {
+    write.rule == Rule::Siblings
+        && content.is_present()
+        && context.is_none()
+        && !write
+            .checks
+            .iter()
+            .any(|check| check.key == *key && check.condition.context().is_some())
 }
 
 /// The oldest of the siblings that a write of `content` keeps, as many as exceed the limits. A deletion

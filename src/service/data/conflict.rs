@@ -164,10 +164,10 @@ impl ConflictApi {
             .find(|version| version.dot == Some(encode_dot(entry.winner)))
             .cloned()
             .unwrap_or_else(|| encode_without_value(topology, entry.winner, entry.winner_time));
-        // As it was written, even if readers no longer see it.
         let mut loser = encode_without_value(topology, entry.loser.dot, entry.loser.time);
         if let Some(data) = entry.loser.content.data() {
-            loser.value = Some(encode_data(data.clone()));
+            let has_expired = entry.loser.content.has_expired(shard.clock().now());
+            loser.value = (!has_expired).then(|| encode_data(data.clone()));
             loser.expire_time = entry.loser.content.expire().map(timestamp);
         }
         let conflict = pb::Conflict {
@@ -234,6 +234,7 @@ pub(crate) fn encode_cause(cause: Cause) -> pb::ConflictCause {
         Cause::Deadline => pb::ConflictCause::Deadline,
         Cause::Epoch => pb::ConflictCause::Epoch,
         Cause::Merged => pb::ConflictCause::Merged,
+        Cause::Blind => pb::ConflictCause::Blind,
     }
 }
 

@@ -98,7 +98,9 @@ impl HistoryApi {
         let unreachable = refresh_shard(gateway, &shard, id, call.deadline).await;
         gateway.routing.check_user_data(&shard)?;
         // The wait may have been long.
-        gateway.renew(&namespace)?.check_key(Verb::Read, &key)?;
+        let renewed = gateway.renew(&namespace)?;
+        renewed.check_key(Verb::Read, &key)?;
+        let may_write = renewed.allows(Verb::Write, &key);
 
         let value_bytes_max = match value_bytes_max as usize {
             0 => VALUE_BYTES_DEFAULT,
@@ -130,8 +132,15 @@ impl HistoryApi {
         let topology = gateway.topology();
         let token = |next: Position| encode_text_token(gateway.token_key(), hash, &next.to_bytes());
         let writes = if rule == Rule::Json { without_implied(page.writes) } else { page.writes };
+        let encode = |write: Write| {
+            let is_past = matches!(write.fate, Fate::Overwritten | Fate::Gone)
+                || write.sibling.content.is_deletion();
+            let is_withheld = write.has_expired || (is_past && !may_write);
+            let encoded = encode_write(topology, rule, write);
+            if is_withheld { withhold(encoded) } else { encoded }
+        };
         Ok(Response::new(pb::GetHistoryResponse {
-            writes: writes.into_iter().map(|it| encode_write(topology, rule, it)).collect(),
+            writes: writes.into_iter().map(encode).collect(),
             next_page_token: page.next.map(token).unwrap_or_default(),
             complete: page.complete_since.is_none(),
             complete_since: page.complete_since.map(timestamp),
@@ -159,7 +168,7 @@ fn without_implied(mut writes: Vec<Write>) -> Vec<Write> {
 }
 
 fn encode_write(topology: &Topology, rule: Rule, write: Write) -> pb::HistoryWrite {
-    let Write { key, sibling, value_bytes, supersedes, overwritten_by, fate, stamp } = write;
+    let Write { key, sibling, value_bytes, supersedes, overwritten_by, fate, stamp, .. } = write;
     let (kind, value_truncated) = match &sibling.content {
         Content::Value { data, .. }
         | Content::Root { data, .. }
@@ -203,6 +212,17 @@ fn encode_write(topology: &Topology, rule: Rule, write: Write) -> pb::HistoryWri
         }
     };
     pb::HistoryWrite { state: state.into(), ..write }
+}
+
+/// Leaves out the data of a write. Even a removal from a set names its entry.
+fn withhold(mut write: pb::HistoryWrite) -> pb::HistoryWrite {
+    write.value_withheld = write.kind() == pb::HistoryKind::Put;
+    if let Some(element) = &mut write.element {
+        write.value_withheld |= !element.member.is_empty();
+        element.member.clear();
+        element.share_total = 0;
+    }
+    pb::HistoryWrite { value: None, value_truncated: false, ..write }
 }
 
 fn encode_stamp(Stamp { made, user, client, purpose }: Stamp) -> pb::Stamp {

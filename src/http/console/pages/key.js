@@ -23,7 +23,8 @@ const REQUESTS_MAX = 20;
 const isCurrent = (write) => write.state === 'HISTORY_STATE_CURRENT';
 
 /** @param {HistoryWrite} write */
-function written({ kind, value, valueBytes, valueTruncated, element }) {
+function written({ kind, value, valueBytes, valueTruncated, valueWithheld, element }) {
+  if (valueWithheld) return html`<span class="muted">withheld</span>`;
   if (element) return html`<${Preview} text=${elementSummary(element, kind === 'HISTORY_KIND_PUT' ? (value ?? {}) : undefined)} />`;
   if (!value) return html`<span class="muted">${kind === 'HISTORY_KIND_EXPIRE' ? 'expired' : 'deleted'}</span>`;
   return html`<${Preview} text=${summary(value)} />${valueTruncated && html`<span class="muted nowrap">${bytes(valueBytes)}</span>`}`;

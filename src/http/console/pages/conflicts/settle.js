@@ -233,14 +233,14 @@ function DroppedContent({ namespace, id, next, onSettled }) {
     const titleOf = (version) => (isInput && version && isWinner(version) ? 'Merged result' : 'Present');
     const done = write.result;
     const choosing = allowed && !done && !merging;
-    const expired = !!loser.expireTime && Date.parse(loser.expireTime) < Date.now();
+    const expired = !!loser.expireTime && !loser.value;
     const replaced = !done && !review && !current.some(isWinner);
     /** @param {Decision} decision @param {string} title */
     const button = (decision, title, style = '') =>
       html`<button class=${style} aria-disabled=${write.busy} onClick=${() => write.run(decision)}>${title}</button>`;
     const problem = html`<${SettleProblem} error=${write.error} draft=${merging} />`;
     const restore = expired
-      ? html`<p>An expired value cannot be put back. Merge it by hand instead.</p>`
+      ? html`<p>An expired value cannot be put back.</p>`
       : html`${button('restore', 'Put back', 'primary')}<p>${loserIsDelete ? 'Deletes it' : inField && !above ? 'Replaces only this field' : 'Replaces the present value'} in every region.</p>`;
     const keep = !review && html`${button('keep', 'Keep')}<p>Only marks the conflict as reviewed.</p>`;
     const candidates = [{ title: lostTitle, version: loser }, ...current.map((version) => ({ title: titleOf(version), version }))].filter((it) => it.version.value);
@@ -258,7 +258,7 @@ function DroppedContent({ namespace, id, next, onSettled }) {
       ${review && !done &&
       html`<${Note} tone="ok" title="${outcome(review, inField)}."><span>Reviewed <${Ago} time=${review.reviewTime} />.</span><//>`}
       <div class="panes">
-        <${Pane} title=${lostTitle} tone=${isInput ? 'idle' : 'bad'} version=${loser} other=${current[0]?.value} lost absent="A deletion." children=${choosing && restore} />
+        <${Pane} title=${lostTitle} tone=${isInput ? 'idle' : 'bad'} version=${loser} other=${current[0]?.value} lost absent=${expired ? 'The value has expired.' : 'A deletion.'} children=${choosing && restore} />
         ${(current.length ? current : [undefined]).map(
           (version, at) => html`<${Pane} title=${titleOf(version)} tone="ok" version=${version} other=${loser.value} absent=${inField ? 'The field has no value.' : undefined} children=${choosing && !at && keep} />`,
         )}

@@ -22,6 +22,8 @@ export function reason(cause, winner, loser, { inField, inDocument, loserIsDelet
       return { short: 'hold ended', long: `${concurrent} Nobody chose a value before the hold ended, so the latest won: that of region ${won}.` };
     case 'CONFLICT_CAUSE_EPOCH':
       return { short: 'new home', long: `Region ${lost} was no longer the key’s home after a failover. The new home, ${won}, wins whatever the clocks say.` };
+    case 'CONFLICT_CAUSE_BLIND':
+      return { short: 'put without context', long: `The key had concurrent values, and a put without a context in region ${won} replaced all of them.` };
     case MERGED:
       return { short: 'merge function', long: `The hold ended while the key had concurrent values. The namespace’s merge function combined them, and region ${won} wrote the result.` };
     default:
