@@ -8,14 +8,13 @@ use crate::output::{
     DotJson, Format, KeyEncoding, KeyJson, VersionJson, base64, json, show_expiry, show_version,
     table, table_with_optional, versions_json,
 };
-use crate::ttl::Ttl;
 use crate::write::{WriteOptions, require_context};
 use bytes::Bytes;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
-use std::collections::BTreeMap;
 use std::io::Write;
 use std::marker::PhantomData;
+use std::time::Duration;
 use tombolo_client::{CommitOutcome, Dot, Operations, WriteResult};
 use tombolo_core::limits::ENTRY_BYTES_MAX;
 use tombolo_core::typed::ELEMENTS_MAX;
@@ -59,8 +58,8 @@ pub struct Commit {
     #[arg(long, value_name = "KEY=VALUE")]
     pub put: Vec<String>,
     /// Expire what --put and --mutate write after this time, such as 90s, 30m or 7d
-    #[arg(long, value_name = "DURATION", requires = "expiring")]
-    pub ttl: Option<Ttl>,
+    #[arg(long, value_name = "DURATION", requires = "expiring", value_parser = tombolo_text::parse_duration)]
+    pub ttl: Option<Duration>,
     /// Delete a key
     #[arg(long, value_name = "KEY")]
     pub delete: Vec<String>,
@@ -156,9 +155,9 @@ enum Check {
 }
 
 enum Action {
-    Put(Bytes, Option<Ttl>),
+    Put(Bytes, Option<Duration>),
     Delete,
-    Mutate(Operations, Option<Ttl>),
+    Mutate(Operations, Option<Duration>),
 }
 
 struct PlannedWrite {
@@ -226,15 +225,14 @@ impl Commit {
         let encoding = self.connection.key_encoding;
         for pair in &self.put {
             let (key, value) = split(pair, "--put")?;
-            plan.add_write(encoding.parse(key)?, Action::Put(literal(value)?, self.ttl.clone()));
+            plan.add_write(encoding.parse(key)?, Action::Put(literal(value)?, self.ttl));
         }
         for key in &self.delete {
             plan.add_write(encoding.parse(key)?, Action::Delete);
         }
         for pair in &self.mutate {
             let (key, operation) = split(pair, "--mutate")?;
-            plan.add_operation(encoding.parse(key)?, operation, self.ttl.as_ref())
-                .map_err(about(key))?;
+            plan.add_operation(encoding.parse(key)?, operation, self.ttl).map_err(about(key))?;
         }
         for pair in &self.context_token {
             let (key, context) = split(pair, "--context-token")?;
@@ -260,10 +258,10 @@ impl Plan {
         &mut self,
         key: Bytes,
         operation: &str,
-        ttl: Option<&Ttl>,
+        ttl: Option<Duration>,
     ) -> Result<(), Failure> {
         let planned = self.writes.iter_mut().find_map(|write| match &mut write.action {
-            Action::Mutate(operations, ttl) if write.key == key => Some((operations, ttl.as_ref())),
+            Action::Mutate(operations, ttl) if write.key == key => Some((operations, *ttl)),
             Action::Mutate(..) | Action::Put(..) | Action::Delete => None,
         });
         match planned {
@@ -277,15 +275,13 @@ impl Plan {
             }
             None => {
                 let operations = push_literal_operation(Operations::new(), operation)?;
-                self.add_write(key, Action::Mutate(operations, ttl.cloned()));
+                self.add_write(key, Action::Mutate(operations, ttl));
             }
         }
         Ok(())
     }
 
-    fn build(&self, mut commit: tombolo_client::Commit, io: &mut Io) -> tombolo_client::Commit {
-        // So that many values with one time to live get at most one warning.
-        let mut durations = BTreeMap::new();
+    fn build(&self, mut commit: tombolo_client::Commit) -> tombolo_client::Commit {
         for (key, check) in &self.checks {
             commit = match check {
                 Check::Absent => commit.check_absent(key),
@@ -298,14 +294,10 @@ impl Plan {
         for PlannedWrite { key, action, context } in &self.writes {
             commit = match action {
                 Action::Put(value, None) => commit.put(key, value),
-                Action::Put(value, Some(ttl)) => {
-                    let ttl = durations.entry(ttl).or_insert_with(|| ttl.duration(io));
-                    commit.put_for(key, value, *ttl)
-                }
+                Action::Put(value, Some(ttl)) => commit.put_for(key, value, *ttl),
                 Action::Delete => commit.delete(key),
                 Action::Mutate(operations, None) => commit.mutate(key, operations.clone()),
                 Action::Mutate(operations, Some(ttl)) => {
-                    let ttl = durations.entry(ttl).or_insert_with(|| ttl.duration(io));
                     commit.mutate(key, operations.clone().ttl(*ttl))
                 }
             };
@@ -320,7 +312,7 @@ impl Plan {
 impl WriteJson {
     fn action(self) -> Result<Action, Failure> {
         let value = value(&self.key, self.value, self.value_base64)?;
-        let ttl = self.ttl.as_deref().map(str::parse::<Ttl>).transpose();
+        let ttl = self.ttl.as_deref().map(tombolo_text::parse_duration).transpose();
         let ttl = ttl.map_err(|error| Failure::Usage(format!("ttl of `{}`: {error}", self.key)))?;
         match (self.delete, value, &self.mutate[..], ttl) {
             (false, Some(value), [], ttl) => Ok(Action::Put(value, ttl)),
@@ -453,7 +445,7 @@ pub(crate) async fn commit(args: &Commit, io: &mut Io) -> Result<Exit, Failure> 
     let plan = args.plan(io)?;
     let pending = args.write.begin(&args.connection, io).await?;
     let commit = pending.keys.commit().request_id(pending.id);
-    let commit = plan.build(commit.ack_regions(args.write.ack_regions), io);
+    let commit = plan.build(commit.ack_regions(args.write.ack_regions));
     let format = args.connection.format(io);
     let print_outcome = |outcome: &CommitOutcome, io: &mut Io| {
         print(outcome, &plan, format, encoding, io)?;

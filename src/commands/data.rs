@@ -11,14 +11,15 @@ use crate::output::{
 };
 use crate::read_level::{AtLevel as _, ReadLevel, parse_consistency};
 use crate::session_file::SessionOptions;
-use crate::ttl::Ttl;
 use crate::write::{Unchanged, WriteOptions, optional_context};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use serde::Serialize;
 use std::io::Write;
-use std::time::SystemTime;
-use tombolo_client::{Entry, GetResult, Merged, MergedResult, Version, WriteOutcome};
+use std::time::{Duration, SystemTime};
+use tombolo_client::{
+    Entry, GetResult, Keyspace, Merged, MergedResult, Value, Version, WriteOutcome,
+};
 use tombolo_core::limits::VALUE_BYTES_MAX;
 use tombolo_text::{ReadError, printable};
 
@@ -46,8 +47,8 @@ pub struct Put {
     #[arg(long, value_name = "CONTEXT")]
     pub context_token: Option<String>,
     /// Expire the value after this time, such as 90s, 30m or 7d
-    #[arg(long, value_name = "DURATION")]
-    pub ttl: Option<Ttl>,
+    #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
+    pub ttl: Option<Duration>,
     #[command(flatten)]
     pub write: WriteOptions,
     #[command(flatten)]
@@ -97,7 +98,7 @@ pub struct Get {
     /// else linearizable]
     #[arg(long, value_name = "LEVEL", value_parser = parse_consistency)]
     pub consistency: Option<ReadLevel>,
-    /// Exit with code 5 if the key has several concurrent values
+    /// Exit with code 5 if the key has several concurrent values; the raw output always does
     #[arg(long)]
     pub one: bool,
     /// Return only this field of a map, and everything below it; separate names with /
@@ -191,14 +192,13 @@ pub(crate) async fn put(args: &Put, io: &mut Io) -> Result<Exit, Failure> {
     let key = args.connection.key_encoding.parse(&args.key)?;
     let context = optional_context(args.context_token.as_deref())?;
     let value = read_value(&args.value, io)?;
-    let ttl = args.ttl.as_ref().map(|ttl| ttl.duration(io));
     let pending = args.write.begin(&args.connection, io).await?;
     let put = pending.keys.put(key, value).request_id(pending.id);
     let mut put = put.ack_regions(args.write.ack_regions).context(context);
     if let Some(context) = &args.condition.if_unchanged {
         put = put.if_unchanged(context);
     }
-    if let Some(ttl) = ttl {
+    if let Some(ttl) = args.ttl {
         put = put.ttl(ttl);
     }
     let format = args.connection.format(io);
@@ -289,9 +289,9 @@ pub(crate) async fn get(args: &Get, io: &mut Io) -> Result<Exit, Failure> {
 }
 
 impl Get {
-    /// With `--one`, fails if a key has several values.
+    /// Fails if a key has several values.
     fn check_conflicts(&self, results: &[GetResult]) -> Result<(), Failure> {
-        match results.iter().find(|got| self.one && got.in_conflict()) {
+        match results.iter().find(|got| got.in_conflict()) {
             Some(got) => {
                 let key = self.connection.key_encoding.show(&got.key);
                 Err(Failure::Conflict { key, versions: got.versions.len() })
@@ -355,8 +355,13 @@ async fn get_one(args: &Get, key: &str, io: &mut Io) -> Result<GetResult, Failur
     };
     session.save()?;
 
-    args.check_conflicts(std::slice::from_ref(&got))?;
+    // The raw output has room for one value.
+    let is_merged = matches!(merged, Some(Merged::Value(_) | Merged::Deleted));
+    if args.one || (format == Format::Raw && !is_merged) {
+        args.check_conflicts(std::slice::from_ref(&got))?;
+    }
     print_result(&got, merged.as_ref(), format, encoding, io)?;
+    check_overflow(&got.key, &got.versions, encoding)?;
     Ok(got)
 }
 
@@ -366,17 +371,20 @@ async fn get_many(args: &Get, keys: &[String], io: &mut Io) -> Result<Vec<GetRes
     let keys: Vec<Bytes> = keys.iter().map(|key| encoding.parse(key)).collect::<Result<_, _>>()?;
     let session = args.session.open()?;
     let (_client, keyspace) = args.connection.connect(io, None).await?;
-    let get = session.apply_to(keyspace).batch_get(keys).at_level(args.consistency);
+    let keyspace = session.apply_to(keyspace);
+    let get = keyspace.batch_get(keys).at_level(args.consistency);
     let results = get.merged().await?.into_iter().map(|it| (it.read, it.merged));
     let (results, merged): (Vec<_>, Vec<_>) = results.unzip();
-    session.save()?;
-
-    args.check_conflicts(&results)?;
+    if args.one {
+        args.check_conflicts(&results)?;
+    }
     let format = args.connection.format(io);
     let mut printer = EntryPrinter::new(format, encoding, false);
     for (got, merged) in results.iter().zip(&merged) {
-        printer.print(&entry_of(got), merged.as_ref(), io)?;
+        let entry = printer.complete(entry_of(got), &keyspace, args.consistency).await?;
+        printer.print(&entry, merged.as_ref(), io)?;
     }
+    session.save()?;
     printer.finish(io)?;
     Ok(results)
 }
@@ -427,8 +435,13 @@ fn print_result(
             }
             match merged {
                 Some(Merged::Value(value)) => return Ok(io.out.write_all(value)?),
-                Some(Merged::Deleted) => return Ok(()),
-                _ => warn_omitted(got, io)?,
+                Some(Merged::Deleted) => {
+                    return Err(Failure::Absent(format!(
+                        "key {} is absent",
+                        encoding.show(&got.key)
+                    )));
+                }
+                _ => {}
             }
             match got.versions.first() {
                 Some(version) if version.typed.is_some() => {
@@ -442,19 +455,21 @@ fn print_result(
     Ok(())
 }
 
-/// Reports that the raw output, a single value, omits concurrent ones.
-fn warn_omitted(got: &GetResult, io: &mut Io) -> std::io::Result<()> {
-    if got.in_conflict() {
-        let values = got.versions.len();
-        let until = got
-            .settle_time
-            .map_or_else(String::new, |time| format!(", unresolved until {}", show_instant(time)));
-        writeln!(
-            io.err,
-            "this is one of {values} concurrent values{until}; -o json returns all, --one fails instead"
-        )?;
+/// Fails if a value has a counter whose sum exceeds 64 bits.
+fn check_overflow(key: &[u8], versions: &[Version], encoding: KeyEncoding) -> Result<(), Failure> {
+    fn overflows(value: &Value) -> bool {
+        match value {
+            Value::Map(fields) => fields.iter().any(|(_, field)| overflows(field)),
+            value => matches!(value, Value::Saturated(_)),
+        }
     }
-    Ok(())
+    if !versions.iter().filter_map(|version| version.typed.as_ref()).any(overflows) {
+        return Ok(());
+    }
+    Err(Failure::Other(format!(
+        "a counter of key {} exceeds 64 bits, so the output lacks its sum; subtract from it, or delete it",
+        encoding.show(key)
+    )))
 }
 
 /// Reports that a page is not the last one. JSON has the token for that.
@@ -553,7 +568,8 @@ pub(crate) async fn scan(args: &Scan, io: &mut Io) -> Result<Exit, Failure> {
     let range = encoding.range(args.from.as_deref(), args.to.as_deref())?;
     let delimiter = encoding.parse_optional(args.delimiter.as_deref())?.unwrap_or_default();
     let (_client, keys) = args.connection.connect(io, None).await?;
-    let mut scan = session.apply_to(keys).scan().prefix(prefix).range(range).limit(args.limit);
+    let keys = session.apply_to(keys);
+    let mut scan = keys.scan().prefix(prefix).range(range).limit(args.limit);
     scan = scan.delimiter(delimiter);
     if args.reverse {
         scan = scan.reverse();
@@ -566,7 +582,12 @@ pub(crate) async fn scan(args: &Scan, io: &mut Io) -> Result<Exit, Failure> {
     let mut printer = EntryPrinter::new(format, encoding, args.keys_only);
     printer.has_prefixes = args.delimiter.is_some();
     while let Some(entry) = entries.try_next().await? {
-        printer.print(&entry, None, io)?;
+        let was_partial = entry.partial;
+        let entry = printer.complete(entry, &keys, args.consistency).await?;
+        // A key that was deleted between the two reads would look like a prefix.
+        if !(was_partial && entry.versions.is_empty()) {
+            printer.print(&entry, None, io)?;
+        }
     }
     printer.finish(io)?;
     session.save()?;
@@ -582,11 +603,34 @@ pub(crate) struct EntryPrinter {
     has_prefixes: bool,
     printed: u64,
     rows: Vec<Row>,
+    /// The first counter whose printed sum is not exact.
+    overflow: Option<Failure>,
 }
 
 impl EntryPrinter {
     pub(crate) fn new(format: Format, encoding: KeyEncoding, keys_only: bool) -> Self {
-        Self { format, encoding, keys_only, has_prefixes: false, printed: 0, rows: Vec::new() }
+        Self {
+            format,
+            encoding,
+            keys_only,
+            has_prefixes: false,
+            printed: 0,
+            rows: Vec::new(),
+            overflow: None,
+        }
+    }
+
+    /// Reads a large set or map again, with all of its elements. A table has room only for the first ones.
+    async fn complete(
+        &self,
+        entry: Entry,
+        keys: &Keyspace,
+        level: Option<ReadLevel>,
+    ) -> Result<Entry, Failure> {
+        if !entry.partial || self.keys_only || matches!(self.format, Format::Table | Format::Raw) {
+            return Ok(entry);
+        }
+        Ok(entry_of(&keys.get(entry.key).at_level(level).all_elements().await?.read))
     }
 
     /// Reports that a value is incomplete, and what a table cannot show.
@@ -614,6 +658,9 @@ impl EntryPrinter {
     ) -> Result<(), Failure> {
         if !self.keys_only && self.format != Format::Raw {
             self.print_notes(entry, merged, io)?;
+        }
+        if self.overflow.is_none() {
+            self.overflow = check_overflow(&entry.key, &entry.versions, self.encoding).err();
         }
         let is_prefix = self.has_prefixes && entry.is_prefix();
         match self.format {
@@ -660,6 +707,6 @@ impl EntryPrinter {
             Format::Table if !self.rows.is_empty() => self.print_rows(io)?,
             Format::Table | Format::Jsonl | Format::Raw => {}
         }
-        Ok(())
+        self.overflow.take().map_or(Ok(()), Err)
     }
 }

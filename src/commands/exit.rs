@@ -27,7 +27,7 @@ pub enum Exit {
     Absent,
     /// A check failed, or the state is not what the request assumed.
     CheckFailed,
-    /// The key has concurrent values, and `--one` was given.
+    /// The key has concurrent values, and only one was asked for.
     Conflict,
     /// No server replied in time.
     Unavailable,
@@ -78,7 +78,9 @@ pub enum Failure {
     Absent(String),
     #[error("{0} of the commit's checks failed; nothing was written")]
     CheckFailed(usize),
-    #[error("key {key} has {versions} concurrent values")]
+    #[error(
+        "key {key} has {versions} concurrent values; -o json without --one returns all of them"
+    )]
     Conflict { key: String, versions: usize },
     #[error("the cluster is not healthy")]
     Unhealthy,

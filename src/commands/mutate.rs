@@ -9,6 +9,7 @@ use crate::write::{WriteOptions, optional_context};
 use bytes::Bytes;
 use serde::Serialize;
 use std::io::Write;
+use std::time::Duration;
 use tombolo_client::{MutateOutcome, Operations};
 use tombolo_core::limits::MESSAGE_BYTES_MAX;
 
@@ -17,7 +18,8 @@ use tombolo_core::limits::MESSAGE_BYTES_MAX;
 /// An operation is `[PATH:]NAME[=VALUE]`, where PATH selects a field of a map, its names separated
 /// by /: add=5, insert=apple, remove=pear, assign=Ada, enable, disable, max=9, min=1, delete, as in
 /// `mutate profile address/city:assign=Oslo visits:add=1`. - as VALUE reads standard input, @FILE a
-/// file. With the rule json, patch=JSON applies a merge patch.
+/// file. max and min compare whole numbers by their value, and all else byte by byte. With the rule
+/// json, patch=JSON applies a merge patch.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -35,8 +37,8 @@ pub struct Mutate {
     #[arg(long, value_name = "CONTEXT")]
     pub context_token: Option<String>,
     /// Expire the written elements after this time; a counter keeps the first deadline that it gets
-    #[arg(long, value_name = "DURATION")]
-    pub ttl: Option<crate::Ttl>,
+    #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
+    pub ttl: Option<Duration>,
     #[command(flatten)]
     pub write: WriteOptions,
     #[command(flatten)]
@@ -47,8 +49,8 @@ pub(crate) async fn mutate(args: &Mutate, io: &mut Io) -> Result<Exit, Failure> 
     let key = args.connection.key_encoding.parse(&args.key)?;
     let context = optional_context(args.context_token.as_deref())?;
     let mut operations = read_operations(&args.operations, io)?;
-    if let Some(ttl) = &args.ttl {
-        operations = operations.ttl(ttl.duration(io));
+    if let Some(ttl) = args.ttl {
+        operations = operations.ttl(ttl);
     }
     let pending = args.write.begin(&args.connection, io).await?;
     let mutate = pending.keys.mutate(key, operations).request_id(pending.id);

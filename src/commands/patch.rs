@@ -5,6 +5,7 @@ use crate::data::{print_write_outcome, read_value};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::write::{Unchanged, WriteOptions, optional_context};
+use std::time::Duration;
 use tombolo_client::{MutateOutcome, WriteOutcome};
 
 /// Changes fields of a document in a namespace with the rule json
@@ -25,8 +26,8 @@ pub struct Patch {
     #[command(flatten)]
     pub condition: Unchanged,
     /// Expire the whole document after this time, such as 90s, 30m or 7d; otherwise it keeps its deadline
-    #[arg(long, value_name = "DURATION")]
-    pub ttl: Option<crate::Ttl>,
+    #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
+    pub ttl: Option<Duration>,
     /// Fail if it would change a field that was written after the read with this context (base64, from
     /// get -o json)
     #[arg(long, value_name = "CONTEXT")]
@@ -47,8 +48,8 @@ pub(crate) async fn patch(args: &Patch, io: &mut Io) -> Result<Exit, Failure> {
     if let Some(context) = &args.condition.if_unchanged {
         patch = patch.if_unchanged(context);
     }
-    if let Some(ttl) = &args.ttl {
-        patch = patch.ttl(ttl.duration(io));
+    if let Some(ttl) = args.ttl {
+        patch = patch.ttl(ttl);
     }
     let format = args.connection.format(io);
     let print = |outcome: &MutateOutcome, io: &mut Io| {

@@ -6,6 +6,7 @@ use crate::io::Io;
 use crate::output::{DotJson, Format, json, object, table};
 use crate::session_file::SessionOptions;
 use std::io::Write;
+use std::time::Duration;
 use tombolo_client::{Dot, Error, TouchOutcome};
 
 /// Gives a value a new time to live
@@ -21,8 +22,8 @@ pub struct Touch {
     /// The key, written as --key-encoding says
     pub key: String,
     /// Expire the value after this time, from now
-    #[arg(long, value_name = "DURATION")]
-    pub ttl: crate::Ttl,
+    #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
+    pub ttl: Duration,
     /// Under the rules siblings and json, accept that a value which another region replaces or deletes
     /// concurrently is revived
     #[arg(long)]
@@ -39,10 +40,9 @@ pub struct Touch {
 pub(crate) async fn touch(args: &Touch, io: &mut Io) -> Result<Exit, Failure> {
     let encoding = args.connection.key_encoding;
     let key = encoding.parse(&args.key)?;
-    let ttl = args.ttl.duration(io);
     let session = args.session.open()?;
     let (_client, keys) = args.connection.connect(io, None).await?;
-    let touch = session.apply_to(keys).touch(&key, ttl).ack_regions(args.ack_regions);
+    let touch = session.apply_to(keys).touch(&key, args.ttl).ack_regions(args.ack_regions);
     let outcome = if args.force { touch.force() } else { touch }.await;
     let key = encoding.show(&key);
     let printed = match outcome {

@@ -42,7 +42,13 @@ async fn a_large_set_is_printed_completely_or_with_a_note() {
     let pages = [first, output(&cluster, &next).await.0];
     assert_eq!(pages, [0, 1].map(|index| format!("{{{}}}\n", members[index])));
 
-    for line in ["get s -o table", "get s t", "get s t -o table", "scan", "scan -o table"] {
+    for line in ["get s t", "scan"] {
+        let (lines, note) = output(&cluster, &format!("{line} -n sets")).await;
+        let json: Value = serde_json::from_str(lines.lines().next().unwrap()).unwrap();
+        assert!(json["versions"][0]["value"]["set"]["elements"] == Value::from(members.clone()));
+        assert_eq!((json.get("partial"), note.as_str()), (None, ""));
+    }
+    for line in ["get s -o table", "get s t -o table", "scan -o table"] {
         let (_, note) = output(&cluster, &format!("{line} -n sets")).await;
         assert_eq!(note.matches("there are more elements").count(), 1, "{line}: {note}");
     }

@@ -188,6 +188,9 @@ async fn scans_and_batches_return_an_overflowing_counter_as_saturated() {
         panic!("{whole:?}");
     };
     assert!(map.fields[0].value.as_ref().is_some_and(|visits| visits.saturated));
+    for line in ["scan -n hits", "get a page -n hits", "get ada -n profiles"] {
+        cluster.command("us", line).await.fails(1, "exceeds 64 bits");
+    }
     us.namespace("hits").add("page", -i64::MAX).await.expect("counted");
     assert_eq!(count(&us, "page").await, i64::MAX);
     cluster.stop().await;

@@ -188,8 +188,8 @@ Examples:
         /// The user that the token acts for
         user: String,
         /// How long the token is valid [default: 90d]
-        #[arg(long, value_name = "DURATION")]
-        ttl: Option<crate::ttl::Ttl>,
+        #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
+        ttl: Option<std::time::Duration>,
         /// Allow only this, and only if the user may do it; repeat or separate by commas
         #[arg(long = "grant", value_name = "GRANT", value_delimiter = ',')]
         grants: Vec<String>,
@@ -372,8 +372,7 @@ async fn token(command: &TokenCommand, io: &mut Io) -> Result<Exit, Failure> {
             let grants = grants.iter().map(|grant| parse_grant(grant, connection.key_encoding));
             let grants = grants.collect::<Result<Vec<_>, _>>()?;
             let (client, _) = connection.connect(io, None).await?;
-            let ttl = ttl.as_ref().map(|ttl| ttl.duration(io));
-            let (token, secret) = client.admin().create_token(user, ttl, grants).await?;
+            let (token, secret) = client.admin().create_token(user, *ttl, grants).await?;
             print_secret(&token, &secret, connection, io)
         }
         TokenCommand::Rotate { id, overlap, connection } => {

@@ -11,6 +11,7 @@
 mod change;
 mod file;
 mod index;
+mod outliving;
 mod settings;
 mod show;
 mod status;
@@ -220,10 +221,12 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
     let admin = &client.admin();
     match command {
         PolicyCommand::Apply { consent, change, .. } => {
-            Box::pin(Changer::new(admin, change).apply(wanted, *consent, io)).await?;
+            consent.check(&client, &wanted, change, io).await?;
+            Box::pin(Changer::new(admin, change).apply(wanted, consent.clone(), io)).await?;
         }
         PolicyCommand::Update { consent, change, .. } => {
-            Changer::new(admin, change).update(wanted, paths, *consent, io).await?;
+            consent.check(&client, &wanted, change, io).await?;
+            Changer::new(admin, change).update(wanted, paths, consent.clone(), io).await?;
         }
         PolicyCommand::Rollback { name, to, consent, change } => {
             let versions = admin.list_policy_versions(name).await?;
@@ -241,9 +244,10 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
                 .get_or_insert_default();
             policy.get_or_insert_default().indexes.get_or_insert_default();
             let wanted = v1::Namespace { name: name.clone(), policy, hold, ..Default::default() };
+            consent.check(&client, &wanted, change, io).await?;
             let mut change = change.clone();
             change.comment.get_or_insert_with(|| format!("rollback to version {to}"));
-            Changer::new(admin, &change).update(wanted, Vec::new(), *consent, io).await?;
+            Changer::new(admin, &change).update(wanted, Vec::new(), consent.clone(), io).await?;
         }
         PolicyCommand::MoveHome { name, to, from, change } => {
             Changer::new(admin, change).move_home(name, from.as_deref(), to, io).await?;

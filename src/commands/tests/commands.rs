@@ -334,20 +334,18 @@ async fn inputs_that_no_server_accepts_are_refused_before_connecting() {
 }
 
 #[tokio::test]
-async fn a_ttl_in_months_that_may_mean_minutes_gets_one_warning() {
+async fn a_ttl_in_months_that_may_mean_minutes_is_refused() {
     let region = Region::start(1).await;
-    let warning = "warning: `M` means months, so the time to live `30M` is 913 days; write `m` for \
-                   minutes, or `months` to avoid this warning\n";
-    let document = r#"{"writes":[{"key":"k","value":"v","ttl":"30M"}]}"#;
-    for command in [
-        line("put k v --ttl 30M"),
-        line("commit --put {t}a=1 --put {t}b=2 --ttl 30M"),
-        line("commit -").input(document),
+    for line in [
+        "put k v --ttl 1h30M",
+        "commit --put a=1 --ttl 30M",
+        "ctl namespace create n --default-ttl 30M",
     ] {
-        let output = command.at(&region).await;
-        assert_eq!((output.exit, output.err.as_str()), (Exit::Ok, warning));
+        let refused = Cli::try_parse_from(["tombolo"].into_iter().chain(line.split(' ')));
+        assert!(refused.is_err_and(|error| error.to_string().contains("min or months")), "{line}");
     }
-    assert!(line("put k v --ttl 1h30M").at(&region).await.err.starts_with("warning: "));
+    let document = r#"{"writes":[{"key":"k","value":"v","ttl":"30M"}]}"#;
+    assert_eq!(line("commit -").input(document).at(&region).await.exit, Exit::Usage);
     for ttl in ["30m", "30months", "30ms"] {
         assert_eq!(line("put k v --ttl").word(ttl).at(&region).await.err, "", "{ttl}");
     }
@@ -892,7 +890,8 @@ fn help_texts_match_their_snapshots() {
     Options:
           --consistency <LEVEL>    linearizable, causal, local, global, or stale:DURATION [default:
                                    causal in a session, else linearizable]
-          --one                    Exit with code 5 if the key has several concurrent values
+          --one                    Exit with code 5 if the key has several concurrent values; the raw
+                                   output always does
           --field <PATH>           Return only this field of a map, and everything below it; separate
                                    names with /
           --elements <N>           Maximum number of elements of a set or map; 0 for all [default: 0]
@@ -1293,13 +1292,13 @@ async fn await_replication_rejects_an_empty_session() {
 }
 
 #[tokio::test]
-async fn a_piped_value_that_has_siblings_is_reported() {
+async fn a_piped_value_that_has_siblings_is_refused() {
     let region = Region::start(1).await;
     region.put("default", "b", "2");
     region.put_concurrent("default", "b", "3");
     let got = line("get b").at(&region).await;
-    assert_eq!((got.exit, got.out.as_slice()), (Exit::Ok, &b"2"[..]));
-    assert!(got.err.contains("one of 2 concurrent values"), "{}", got.err);
+    assert_eq!((got.exit, got.out.as_slice()), (Exit::Conflict, &b""[..]));
+    assert!(got.err.contains("has 2 concurrent values; -o json"), "{}", got.err);
 }
 
 #[tokio::test]

@@ -22,6 +22,9 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 
 /// Parses a duration such as `30s` or `1h 30m`, of at most [`DURATION_MAX`].
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    if text.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M") {
+        return Err("the unit `M` is ambiguous: write min or months".to_owned());
+    }
     match humantime::parse_duration(text.trim()) {
         Ok(duration) if duration <= DURATION_MAX => Ok(duration),
         Ok(_) | Err(humantime::DurationError::NumberOverflow) => {
@@ -101,6 +104,12 @@ mod tests {
         for text in ["1001years", "18446744073709551615s", "99999999999999999999999s"] {
             assert_eq!(parse_duration(text).unwrap_err(), "a duration can be at most 1000 years");
         }
+    }
+
+    #[test]
+    fn minutes_are_not_taken_for_months() {
+        assert!(parse_duration("1h 30M").unwrap_err().contains("min or months"));
+        assert!(parse_duration("30m").unwrap() < parse_duration("1months").unwrap());
     }
 
     #[test]

@@ -2,11 +2,12 @@
 
 use std::{io::Write as _, time::Duration};
 
-use tombolo_client::{Admin, Error, proto as v1};
+use tombolo_client::{Admin, Client, Error, proto as v1};
 use tombolo_text::printable;
 
 use super::show::Outcome;
 use crate::connection::Connection;
+use crate::consent::Harm;
 use crate::ctl::waiting::Waiting;
 use crate::exit::Failure;
 use crate::io::Io;
@@ -35,7 +36,8 @@ pub struct Change {
 }
 
 /// The consequences that the operator accepts.
-#[derive(Clone, Copy, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
+#[group(skip)]
 pub struct Consent {
     /// Let regions that are no longer holders erase the namespace
     #[arg(long)]
@@ -46,6 +48,23 @@ pub struct Consent {
     /// Let indexes be dropped, or built again with another definition
     #[arg(long)]
     pub drop_indexes: bool,
+    #[command(flatten)]
+    pub harm: crate::consent::Consent,
+}
+
+impl Consent {
+    /// Fails unless the operator accepts what `wanted` means for the stored values. A dry run only says it.
+    pub(super) async fn check(
+        &self,
+        client: &Client,
+        wanted: &v1::Namespace,
+        change: &Change,
+        io: &mut Io,
+    ) -> Result<(), Failure> {
+        let outliving = Box::pin(super::outliving::of_max_ttl(client, wanted)).await?;
+        let harm = self.harm.clone().accepting(Harm::Exposure, change.dry_run);
+        harm.check(outliving.as_slice(), "changed", io)
+    }
 }
 
 /// The first status that satisfies a condition, or the last one before the time is up.
