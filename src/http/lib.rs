@@ -64,7 +64,7 @@ use crate::{
 type Grpc = BoxCloneSyncService<http::Request<GrpcBody>, http::Response<GrpcBody>, Infallible>;
 
 /// What the API needs to know about its node.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Settings {
     pub mode: Mode,
     /// The names that `Host` may have, besides `localhost` and IP addresses.
@@ -72,6 +72,8 @@ pub struct Settings {
     /// The size of the largest request message that the service accepts.
     pub message_bytes_max: usize,
     pub memory: Pools,
+    /// Returns the code of the release level that all regions have.
+    pub written_level: Arc<dyn Fn() -> u32 + Send + Sync>,
 }
 
 /// The service of the HTTP port. It expects the [`tombolo_net::Caller`] of the connection in the

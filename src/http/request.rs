@@ -294,7 +294,9 @@ impl Input {
             Some(_) if message.has_field(field) => {
                 return Err("Idempotency-Key cannot be combined with `requestId`".to_owned());
             }
-            Some(key) => Some(request_id::of_key(key)),
+            Some(text) => {
+                Some(request_id::of_text(text, message, (self.shared.settings.written_level)()))
+            }
             None if message.has_field(field) => None,
             None => Some(self.shared.request_ids.next()),
         };

@@ -4,6 +4,7 @@ mod access;
 pub(crate) mod client;
 mod conditions;
 mod data;
+mod idempotency;
 mod port;
 mod refusals;
 mod streams;

@@ -341,7 +341,8 @@ impl Node {
             auditor: Arc::clone(&self.auditor),
             wrong_port: wrong_port("HTTP", config),
         };
-        let api = Api::new(api_settings(config, memory), service, http::router(state));
+        let settings = api_settings(config, memory, self.shards().clone());
+        let api = Api::new(settings, service, http::router(state));
         let port = self.listen(port, Callers::Anyone).closing_idle(HTTP_IDLE_MAX);
         self.serve("http", http::serve(port, api, self.stop_ports.clone(), config.drain.timeout));
     }
@@ -379,7 +380,7 @@ impl Node {
     }
 }
 
-fn api_settings(config: &Config, memory: Pools) -> Settings {
+fn api_settings(config: &Config, memory: Pools, shards: tombolo_shard::Shards) -> Settings {
     let own = config.local_node().map(|node| &node.http).into_iter().chain([&config.listen.http]);
     let own = own.map(|address| host_of(address).to_owned());
     // A browser must use the name in the certificates.
@@ -390,6 +391,7 @@ fn api_settings(config: &Config, memory: Pools) -> Settings {
         hosts: own.chain(certified).chain(config.api.http_hosts.iter().cloned()).collect(),
         message_bytes_max: config.limits.request_bytes_max(),
         memory,
+        written_level: Arc::new(move || shards.topology().written_level()),
     }
 }
 

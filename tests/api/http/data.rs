@@ -139,9 +139,9 @@ async fn contexts_and_request_ids_work_on_every_node() {
     }
     http.post("/v1/kv/visits/a:b:mutate", add.clone()).await.ok();
     assert_eq!(http.get("/v1/kv/visits/a:b?raw").await.body, "10");
-    let reused =
-        http.with("idempotency-key", "0b0e5f0c-order-7").put("/v1/kv/default/k", "v").await;
-    reused.failed(400, "REQUEST_ID_INVALID");
+    let other = json!({ "operations": [{ "counterAdd": "6" }] });
+    let reused = http.with("idempotency-key", "0b0e5f0c-order-7");
+    reused.post("/v1/kv/visits/a:b:mutate", other).await.failed(400, "REQUEST_ID_INVALID");
     http.post(
         "/v1/kv/tags/k:mutate",
         json!({ "operations": [{ "setAdd": { "elements": ["a"] } }] }),

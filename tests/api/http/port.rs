@@ -23,7 +23,8 @@ use super::{Http, Reply, access::operations};
 fn settings() -> Settings {
     let [requests, replies, forwarded] = [1 << 20; 3].map(Pool::new);
     let memory = Pools { requests, replies, forwarded };
-    Settings { mode: Mode::Full, hosts: Vec::new(), message_bytes_max: 1024, memory }
+    let written_level = Arc::new(|| tombolo_core::level::NEWEST);
+    Settings { mode: Mode::Full, hosts: Vec::new(), message_bytes_max: 1024, memory, written_level }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,0 +1,28 @@
+//! Repeats of one write over HTTP and through a client library.
+
+use serde_json::json;
+use tombolo_testing::Cluster;
+
+use super::Http;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_text_names_the_same_request_over_http_and_in_a_library() {
+    let cluster = Cluster::start(&[("us", 1)], 2).await;
+    let http = Http::to(&cluster.nodes[0]);
+    http.create_namespace("sold", "counter").await;
+    let sold = cluster.client("us").await.namespace("sold");
+    let add = json!({ "operations": [{ "counterAdd": "5" }] });
+    for text in ["order 7", "2027-17"] {
+        let once = http.with("idempotency-key", text);
+        sold.add("lemons", 5).idempotency_key(text).await.unwrap();
+        once.post("/v1/kv/sold/lemons:mutate", add.clone()).await.ok();
+
+        let commit = json!({ "writes": [{ "key": "limes", "mutate": add }] });
+        once.post("/v1/kv/sold:commit", commit).await.ok();
+        sold.add("limes", 5).idempotency_key(text).await.unwrap();
+    }
+    for key in ["lemons", "limes"] {
+        assert_eq!(sold.get(key).await.unwrap().counter(), 10, "{key}");
+    }
+    cluster.stop().await;
+}
