@@ -1,5 +1,6 @@
 """Documents, merge functions, typed values that expire, and the policies that govern them."""
 
+import copy
 import json
 import tempfile
 from collections.abc import Iterator
@@ -54,6 +55,18 @@ def change(namespace, **arguments):
     result = namespace.policy.update(**arguments)
     namespace.policy.wait(PATIENCE)
     return result
+
+
+@pytest.mark.parametrize("rule", ["lww", "json"])
+def test_numbers_keep_their_digits_from_a_read_to_a_write(create, rule):
+    keys = create(rule)
+    keys.put("k", '{"a":[0.10000000000000000001,1.50,{"b":12345678901234567890.5}],"n":1.50}')
+    stored = keys.get("k")
+    read = copy.deepcopy(keys.get_json("k"))
+    assert read["a"][:2] == [0.1, 1.5]
+    keys.put_json("k", {**read, "n": read["n"] + 1})
+    assert keys.get("k") == stored.rpartition(b":")[0] + b":2.5}"
+    assert b"0.10000000000000000001" in stored
 
 
 def test_documents_are_objects(create, db, key):

@@ -2,6 +2,7 @@
 
 import { isUint8Array } from 'node:util/types';
 
+import { storedDigits, withDigits } from './digits.js';
 import { invalid } from './error.js';
 import { type Bytes, toBuffer } from './wire.js';
 
@@ -34,7 +35,9 @@ export function list<T>(items: readonly T[], name: string): readonly T[] {
 
 /** `JSON.stringify` would turn `NaN` into `null`, which removes a field in a patch, and a `Map` into `{}`. */
 export function toJson(root: object, name: string): string {
-  return JSON.stringify(root, function (this: Record<string, unknown>, field, value: unknown) {
+  const text = JSON.stringify(root, function (this: Record<string, unknown>, field, value: unknown) {
+    const digits = storedDigits(this, field, value);
+    if (digits) return digits;
     const kind = kindOf(value);
     const becomesNull = value === null ? this[field] !== null : kind === 'number' && !Number.isFinite(value);
     const isLeftOut = !Array.isArray(this) && ['undefined', 'function'].includes(kind);
@@ -43,6 +46,7 @@ export function toJson(root: object, name: string): string {
     }
     return value;
   });
+  return withDigits(text);
 }
 
 export function toData(value: Data, name: string): Buffer {

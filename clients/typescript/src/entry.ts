@@ -1,5 +1,6 @@
 /** What reads return. */
 
+import { parseJson } from './digits.js';
 import { refused, TomboloError } from './error.js';
 import * as wire from './wire.js';
 
@@ -25,7 +26,7 @@ export class Value {
   }
 
   json(): unknown {
-    return JSON.parse(this.text);
+    return parseJson(this.text);
   }
 
   /** The sum of a counter. Throws `COUNTER_OVERFLOW` if it exceeds 64 bits. */

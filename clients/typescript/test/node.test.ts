@@ -20,6 +20,15 @@ const db = connect({ endpoints: node.endpoint, timeout: PATIENCE });
 const keys = await db.createNamespace('plain');
 const counters = await db.createNamespace('counters', { rule: 'counter' });
 
+test('long numbers keep their digits from a read to a write', async () => {
+  const untouched = '"id":9007199254740993,"list":[0.10000000000000000001,1e400],"text":"\\"12345678901234567890"';
+  await keys.put('digits', `{${untouched},"changed":9007199254740993}`);
+  const read = (await keys.get('digits'))?.json() as { id: number };
+  assert.equal(read.id, 2 ** 53);
+  await keys.put('digits', { ...read, changed: 1 });
+  assert.equal((await keys.get('digits'))?.text, `{${untouched},"changed":1}`);
+});
+
 test('keys and values are any bytes', async () => {
   const odd = ['..', '=a', 'a b+%/?', Buffer.from([0xff, 0])];
   for (const key of odd) await keys.put(key, key);

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-import json
 import math
 import os
 import secrets
@@ -14,6 +13,7 @@ from datetime import datetime, timedelta, timezone
 
 from google.protobuf import duration_pb2, json_format, timestamp_pb2
 
+from . import _json
 from ._proto import kv_pb2, types_pb2
 from ._types import Consistency, Data, Dot, Duration, Field, RequestId
 from .errors import InvalidArgumentError, InvalidDocumentError
@@ -41,7 +41,7 @@ def value(content: Data) -> types_pb2.Value:
 
 def document(content: object, what: str = "the document") -> bytes:
     try:
-        return json.dumps(content, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+        return _json.write(content)
     except (ValueError, RecursionError) as error:
         raise InvalidDocumentError(f"{what} cannot be written as JSON: {error}", reason="DOCUMENT_INVALID") from None
 

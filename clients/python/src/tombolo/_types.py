@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Generic, Literal, NamedTuple, TypeAlias, TypedDict, TypeVar
 
+from . import _json
 from .errors import InvalidArgumentError, SiblingsError, TomboloError, TypeMismatchError
 
 T = TypeVar("T")
@@ -50,7 +50,7 @@ class RequestIdInDoubt(RequestId):
 
 class ReadOptions(TypedDict, total=False):
     consistency: Consistency | None
-    """By default linearizable, or causal in a session that has seen something."""
+    """By default linearizable."""
     timeout: Duration | None
     """Limits the call with all its attempts; for a scan, the wait for each page."""
 
@@ -158,7 +158,7 @@ class Entry:
 
 def parse_json(text: bytes) -> Any:
     try:
-        return json.loads(text.decode())
+        return _json.parse(text)
     except (ValueError, RecursionError) as error:
         raise TypeMismatchError(f"the value cannot be read as JSON: {error}", reason="TYPE_MISMATCH") from None
 
