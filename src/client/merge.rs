@@ -62,7 +62,7 @@ impl MergedResult {
     pub fn value(&self) -> Option<&Bytes> {
         match &self.merged {
             Some(Merged::Value(value)) => Some(value),
-            _ => self.read.value().filter(|_| !self.read.in_conflict()),
+            _ => self.read.try_value().ok().flatten(),
         }
     }
 

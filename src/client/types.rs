@@ -308,6 +308,24 @@ pub(crate) fn proto_duration(duration: Duration) -> prost_types::Duration {
     }
 }
 
+/// The key stays out of the error, because a panic is logged.
+fn only_value(versions: &[Version]) -> Result<Option<&Bytes>> {
+    match versions {
+        [] => Ok(None),
+        [version] => Ok(Some(&version.value)),
+        siblings => {
+            let text =
+                format!("the key has {} concurrent values; `versions` has all", siblings.len());
+            Err(Error::refused("SIBLINGS", text))
+        }
+    }
+}
+
+#[track_caller]
+fn expect_one(value: Result<Option<&Bytes>>) -> Option<&Bytes> {
+    value.expect("call `try_value` in a namespace with the rule `siblings`")
+}
+
 /// The result of a get.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GetResult {
@@ -351,9 +369,22 @@ impl GetResult {
         self.typed().and_then(Value::as_set).unwrap_or_default()
     }
 
-    /// The first version's value; `None` if the key is absent.
+    /// The key's only value; `None` if the key is absent.
+    ///
+    /// # Panics
+    /// If the key has several concurrent values, which only the rule `siblings` keeps. Under that rule, use
+    /// [`try_value`](Self::try_value) or `versions`.
+    #[track_caller]
     pub fn value(&self) -> Option<&Bytes> {
-        self.versions.first().map(|version| &version.value)
+        expect_one(self.try_value())
+    }
+
+    /// Like [`value`](Self::value), without the panic.
+    ///
+    /// # Errors
+    /// [`Error::Precondition`] with the reason `SIBLINGS` if the key has several concurrent values.
+    pub fn try_value(&self) -> Result<Option<&Bytes>> {
+        only_value(&self.versions)
     }
 
     /// Whether the key holds several concurrent versions.
@@ -382,9 +413,22 @@ impl Entry {
         self.versions.is_empty()
     }
 
-    /// The first version's value.
+    /// The key's only value; `None` if the entry is a common prefix.
+    ///
+    /// # Panics
+    /// If the key has several concurrent values, which only the rule `siblings` keeps. Under that rule, use
+    /// [`try_value`](Self::try_value) or `versions`.
+    #[track_caller]
     pub fn value(&self) -> Option<&Bytes> {
-        self.versions.first().map(|version| &version.value)
+        expect_one(self.try_value())
+    }
+
+    /// Like [`value`](Self::value), without the panic.
+    ///
+    /// # Errors
+    /// [`Error::Precondition`] with the reason `SIBLINGS` if the key has several concurrent values.
+    pub fn try_value(&self) -> Result<Option<&Bytes>> {
+        only_value(&self.versions)
     }
 }
 

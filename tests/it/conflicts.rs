@@ -259,7 +259,7 @@ async fn an_open_conflict_is_settled_once_for_all_regions_when_its_hold_ends() {
             let carts = client.namespace("carts");
             let got = carts.get("a").await.unwrap();
             is_open &= got.in_conflict() && got.settle_time.is_some();
-            is_open &= got.value().is_some_and(|value| value == "a of eu");
+            is_open &= got.versions.first().is_some_and(|first| first.value == "a of eu");
             let batch = carts.batch_get(["a", "absent"]).await.unwrap();
             let entries = carts.scan().collect().await.unwrap();
             is_open &= batch[0].settle_time == got.settle_time && batch[1].settle_time.is_none();

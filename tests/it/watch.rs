@@ -54,7 +54,8 @@ impl Mirror {
             WatchEvent::Entry { shard, entry, deletion, .. } => {
                 let version = |it: &Version| (it.dot, it.value.clone());
                 let versions: BTreeMap<_, _> = entry.versions.iter().map(version).collect();
-                self.winners.insert(entry.key.clone(), entry.value().cloned());
+                let winner = entry.versions.first().map(|first| first.value.clone());
+                self.winners.insert(entry.key.clone(), winner);
                 let deletion = deletion.as_ref().map(|it| it.dot);
                 let dots = versions.keys().copied().chain(deletion);
                 self.applied.extend(dots.map(|dot| (*shard, dot)));

@@ -91,8 +91,8 @@ fn apply(copy: &mut Replica, event: WatchEvent) {
                 }
             }
         }
-        WatchEvent::Entry { shard, entry, .. } => match entry.value() {
-            Some(value) => _ = copy.insert(entry.key.clone(), (value.clone(), shard)),
+        WatchEvent::Entry { shard, entry, .. } => match entry.versions.first() {
+            Some(first) => _ = copy.insert(entry.key.clone(), (first.value.clone(), shard)),
             None => _ = copy.remove(&entry.key),
         },
         // The log no longer has the missing changes of the shard or its children. Its keys are sent again.

@@ -139,7 +139,7 @@ impl Driver {
 async fn run_on_keys(keys: Keyspace, request: &Request) -> Result<Value> {
     let (key, ttl) = (bytes(&request.key)?, request.ttl_ms.map(Duration::from_millis));
     Ok(match request.call.as_str() {
-        "get" => json!(keys.get(key).await?.value().map(|value| text(value))),
+        "get" => json!(keys.get(key).await?.try_value()?.map(|value| text(value))),
         "put" if request.if_absent => {
             let commit = keys.commit().check_absent(key.clone());
             json!(commit.put(key, bytes(&request.value)?).await?.committed)
