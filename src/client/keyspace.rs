@@ -130,8 +130,7 @@ impl Keyspace {
         Delete { call: self.new_call(), request, unchanged_since: None }
     }
 
-    /// Reads a key. The default consistency is linearizable, or causal in a session that is not
-    /// empty.
+    /// Reads a key. The default consistency is linearizable.
     ///
     /// ```no_run
     /// # async fn example(keys: tombolo_client::Keyspace) -> tombolo_client::Result<()> {
@@ -365,15 +364,11 @@ impl CallOptions {
         result
     }
 
-    /// The consistency of the call, else that of the session, else causal once the session is not
-    /// empty: a linearizable read covers only this region's writes, not what the session saw in
-    /// others.
-    pub(crate) fn consistency(&self, requested: Option<ReadLevel>, token: &Bytes) -> ReadLevel {
-        match requested.or_else(|| self.session.as_ref().and_then(Session::consistency)) {
-            Some(consistency) => consistency,
-            None if token.is_empty() => ReadLevel::Regional(Consistency::Linearizable),
-            None => ReadLevel::Regional(Consistency::Causal),
-        }
+    /// The consistency of the call, else that of the session, else linearizable.
+    pub(crate) fn consistency(&self, requested: Option<ReadLevel>) -> ReadLevel {
+        requested
+            .or_else(|| self.session.as_ref().and_then(Session::consistency))
+            .unwrap_or(ReadLevel::Regional(Consistency::Linearizable))
     }
 
     pub(crate) fn write_plan(&self, key: &Bytes, ack_regions: u32) -> Plan {
@@ -755,7 +750,7 @@ impl Get {
         let Self { call, consistency, mut request } = self;
         Box::pin(async move {
             let token = call.read_token()?;
-            let consistency = call.consistency(consistency, &token);
+            let consistency = call.consistency(consistency);
             request.consistency = Some(consistency.to_proto());
             request.session_token = token.clone();
             let plan = call.read_plan(read_target(consistency, &request.key), consistency, &token);
@@ -850,7 +845,7 @@ impl BatchGet {
     fn run<T: Send + 'static>(self, finish: Finish<T>) -> BoxFuture<'static, Result<Vec<T>>> {
         Box::pin(async move {
             let token = self.call.read_token()?;
-            let consistency = self.call.consistency(self.consistency, &token);
+            let consistency = self.call.consistency(self.consistency);
             let batches = self.batches(consistency).await?;
             let Self { call, request, .. } = &self;
             let calls = batches.iter().map(|batch| async {

@@ -251,7 +251,7 @@ impl Cursor {
         })?;
         request.page_token = page_token.into();
         let token = call.read_token()?;
-        let consistency = call.consistency(consistency, &token);
+        let consistency = call.consistency(consistency);
         let trip = call.read_trip(consistency, &request.prefix);
         request.consistency = Some(consistency.to_proto());
         request.session_token = token;

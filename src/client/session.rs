@@ -66,8 +66,8 @@ impl Session {
         Self { tokens: Arc::new(Mutex::new(tokens)), consistency: None }
     }
 
-    /// Sets the default consistency of reads through this handle. Otherwise, they are linearizable
-    /// while the session is empty, and causal afterwards.
+    /// Sets the default consistency of reads through this handle. Otherwise, they are linearizable,
+    /// and also return everything that the session has seen.
     ///
     /// [`Consistency::Local`] ignores what the session has seen.
     #[must_use]

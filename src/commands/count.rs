@@ -26,8 +26,7 @@ pub struct Count {
     /// Last key, exclusive
     #[arg(long, value_name = "KEY")]
     pub to: Option<String>,
-    /// linearizable, causal, local, global, or stale:DURATION [default: causal in a session,
-    /// else linearizable]
+    /// linearizable, causal, local, global, or stale:DURATION [default: linearizable]
     #[arg(long, value_name = "LEVEL", value_parser = parse_consistency)]
     pub consistency: Option<ReadLevel>,
     #[command(flatten)]

@@ -94,8 +94,7 @@ pub struct Get {
     /// One or more keys
     #[arg(required = true, value_name = "KEY")]
     pub keys: Vec<String>,
-    /// linearizable, causal, local, global, or stale:DURATION [default: causal in a session,
-    /// else linearizable]
+    /// linearizable, causal, local, global, or stale:DURATION [default: linearizable]
     #[arg(long, value_name = "LEVEL", value_parser = parse_consistency)]
     pub consistency: Option<ReadLevel>,
     /// Exit with code 5 if the key has several concurrent values; the raw output always does
@@ -149,8 +148,7 @@ pub struct Scan {
     /// Omit the values
     #[arg(long)]
     pub keys_only: bool,
-    /// linearizable, causal, local, global, or stale:DURATION [default: causal in a session,
-    /// else linearizable]
+    /// linearizable, causal, local, global, or stale:DURATION [default: linearizable]
     #[arg(long, value_name = "LEVEL", value_parser = parse_consistency)]
     pub consistency: Option<ReadLevel>,
     #[command(flatten)]

@@ -69,8 +69,7 @@ pub struct Query {
     /// Print the keys that the index has, and only warn if it lacks some
     #[arg(long)]
     pub allow_incomplete: bool,
-    /// linearizable, causal, local, global, or stale:DURATION [default: causal in a session,
-    /// else linearizable]
+    /// linearizable, causal, local, global, or stale:DURATION [default: linearizable]
     #[arg(long, value_name = "LEVEL", value_parser = parse_consistency)]
     pub consistency: Option<ReadLevel>,
     #[command(flatten)]

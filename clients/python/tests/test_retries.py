@@ -289,7 +289,7 @@ def test_a_session_continues_without_lost_writes(us, db):
         with pytest.raises(tombolo.PreconditionError):
             db.with_session(session).get("k")
         assert session.token == expected
-    assert us.received["Get"][0].request.consistency.WhichOneof("level") == "causal"
+    assert us.received["Get"][0].request.consistency.WhichOneof("level") == "linearizable"
 
 
 def test_keys_go_only_to_holders_and_follow_a_new_policy(us, eu, world):

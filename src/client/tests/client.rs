@@ -28,6 +28,24 @@ fn unknown_outcome() -> Status {
 }
 
 #[tokio::test]
+async fn no_sibling_passes_for_the_value() {
+    let region = Region::start(1).await;
+    region.put("default", "k", "v");
+    let keys = connect(&region).await.namespace("default");
+    let mut got = keys.get("k").await.expect("got");
+    let mut entry = keys.scan().collect().await.expect("scanned").remove(0);
+    assert_eq!(got.try_value().expect("one value"), entry.value());
+
+    got.versions.push(got.versions[0].clone());
+    entry.versions.clone_from(&got.versions);
+    for value in [got.try_value(), entry.try_value()] {
+        assert_eq!(value.expect_err("siblings").reason(), Some("SIBLINGS"));
+    }
+    assert!(std::panic::catch_unwind(|| got.value().is_some()).is_err());
+    assert!(std::panic::catch_unwind(|| entry.value().is_some()).is_err());
+}
+
+#[tokio::test]
 async fn calls_go_directly_to_the_leader_and_forbid_forwarding() {
     let region = Region::start(3).await;
     region.state.lock().leader = 2;
@@ -456,7 +474,7 @@ async fn a_token_that_cannot_be_joined_fails_later_reads_but_no_writes() {
 }
 
 #[tokio::test]
-async fn a_session_sends_what_it_has_seen_and_then_reads_causally() {
+async fn a_session_sends_what_it_has_seen_and_its_reads_stay_linearizable() {
     let region = Region::start(1).await;
     let client = connect(&region).await;
     let session = client.session();
@@ -471,7 +489,7 @@ async fn a_session_sends_what_it_has_seen_and_then_reads_causally() {
     use proto::read_consistency::Level;
     assert_eq!(level(0), Level::Linearizable(proto::Linearizable {}));
     assert!(gets[0].token.is_empty());
-    assert_eq!(level(1), Level::Causal(proto::Causal {}));
+    assert_eq!(level(1), Level::Linearizable(proto::Linearizable {}));
     assert_eq!(gets[1].token, token(b"k", 1));
     assert_eq!(level(2), Level::Local(proto::Local {}));
 }

@@ -48,7 +48,12 @@ async fn call(region: &Region, client: &Client, name: &str) -> Result<()> {
             region.script_watches([vec![Ok(response("t", vec![checkpoint()]))]]);
             keys.watch().give_up_after(Duration::from_secs(5)).stream().try_next().await.map(drop)
         }
-        "causal get" => keys.get("k").session(&session).await.map(drop),
+        "causal get" => keys
+            .get("k")
+            .session(&session)
+            .consistency(tombolo_client::Consistency::Causal)
+            .await
+            .map(drop),
         "await replication" => keys.await_replication(1).session(&session).await.map(drop),
         "conflicts" => {
             client.conflicts("default").list(&ConflictFilter::default(), 9).await.map(drop)

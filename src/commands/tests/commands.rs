@@ -521,7 +521,7 @@ async fn commands_continue_a_session_through_a_file() {
     let gets = region.calls("get");
     assert_eq!(gets[0].token, fake::token(b"k", 1));
     let level = gets[0].consistency.and_then(|it| it.level);
-    assert_eq!(level, Some(proto::read_consistency::Level::Causal(proto::Causal {})));
+    assert_eq!(level, Some(proto::read_consistency::Level::Linearizable(proto::Linearizable {})));
 
     let saved = std::fs::read_to_string(&file).expect("saved");
     line("get k --consistency stale:10s --token").word(saved.trim()).at(&region).await;
@@ -889,7 +889,7 @@ fn help_texts_match_their_snapshots() {
 
     Options:
           --consistency <LEVEL>    linearizable, causal, local, global, or stale:DURATION [default:
-                                   causal in a session, else linearizable]
+                                   linearizable]
           --one                    Exit with code 5 if the key has several concurrent values; the raw
                                    output always does
           --field <PATH>           Return only this field of a map, and everything below it; separate

@@ -122,11 +122,10 @@ class Scope:
         return self.session._read_token() if self.session else b""
 
     def plan_read(self, *, consistency: Consistency | None = None, timeout: Duration | None = None) -> Read:
-        # A linearizable read covers only this region's writes, not what the session has seen in others.
-        token, level = self.read_token(), self.consistency if consistency is None else consistency
+        level = self.consistency if consistency is None else consistency
         if level is None:
-            level = "causal" if token else "linearizable"
-        return Read(encode.consistency(level), token, self.timeout(timeout))
+            level = "linearizable"
+        return Read(encode.consistency(level), self.read_token(), self.timeout(timeout))
 
     def read(
         self, read: Read, method: Method[Reply], request: kv_pb2.GetRequest | kv_pb2.BatchGetRequest, key: bytes
