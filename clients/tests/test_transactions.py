@@ -1,9 +1,12 @@
 """What a transaction conflicts with, how large it may be, and how it ends."""
 
+import time
+
 import pytest
 
 from driver import Driver, Handle, each, failure, wait
 from node import Node
+from support import PATIENCE
 
 
 @pytest.mark.usefixtures("proxy")
@@ -84,6 +87,18 @@ def test_a_transaction_that_has_run_out_of_time_sends_no_commit(driver: Driver, 
     late = [db.send("transaction", changes=[[f"{key}/{it}", 1]], pause_ms=950 + 25 * it) for it in range(8)]
     assert {failure(reply).outcome for reply in late} == {"not_applied"}
     assert driver.connect(node.endpoints)("scan", prefix=key) == []
+
+
+@pytest.mark.usefixtures("proxy")
+def test_the_timeout_ends_a_transaction_whose_function_hangs(driver: Driver, node: Node, key: str) -> None:
+    # A function that blocks the caller's thread cannot be interrupted, so its transaction ends when it returns.
+    pause = 2 if driver.language in ("go", "python") else PATIENCE
+    db = driver.connect_hastily(node.endpoints)
+    begun = time.monotonic()
+    error = failure(db.send("transaction", changes=[[key, 1]], pause_ms=1000 * pause))
+    assert time.monotonic() - begun < PATIENCE / 2
+    assert error.outcome == "not_applied"
+    assert driver.connect(node.endpoints)("get", key=key) is None
 
 
 @pytest.mark.usefixtures("proxy")

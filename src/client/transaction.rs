@@ -38,6 +38,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(50);
 const WAIT_MARGIN: Duration = Duration::from_millis(500);
 /// A commit is not sent with less time than this, or than a tenth of the transaction's. Its outcome would be unknown.
 const COMMIT_TIME_MIN: Duration = Duration::from_millis(100);
+/// A function may run this long after the deadline, so that a read which ends then can report its own error.
+const FUNCTION_GRACE: Duration = Duration::from_millis(250);
 
 type Function<'a, T, E> = dyn FnMut(Transaction) -> BoxFuture<'a, Result<T, E>> + Send + 'a;
 
@@ -132,7 +134,11 @@ impl<T, E: From<Error>> RunTransaction<'_, T, E> {
                 (Transaction { keys: self.keys.clone(), until, state }, Instant::now());
             // `None` if the attempt only takes a snapshot.
             let result = match stale.take() {
-                None => Some((self.function)(attempt.clone()).await),
+                None => {
+                    let run = (self.function)(attempt.clone());
+                    let run = tokio::time::timeout_at(until + FUNCTION_GRACE, run);
+                    Some(run.await.map_err(|_| out_of_time())?)
+                }
                 Some(stale) => attempt.read_again(stale).await.map(|()| None)?,
             };
             let state = Arc::into_inner(attempt.state).ok_or_else(|| {
@@ -146,8 +152,7 @@ impl<T, E: From<Error>> RunTransaction<'_, T, E> {
             let is_current = only_reads && state.reads.are_current(&state.snapshot);
             let has_time = Instant::now() + COMMIT_TIME_MIN.min(deadline / 10) < until;
             if !is_current && !has_time {
-                let note = "the transaction has no time left for its commit; nothing was written";
-                return Err(deadline_error(None, false).with_note(note).into());
+                return Err(out_of_time().into());
             }
             let mut conflict = None;
             // Only a commit passes the turn on.
@@ -229,6 +234,11 @@ impl<T, E> std::fmt::Debug for RunTransaction<'_, T, E> {
             .field("namespace", &self.keys.name())
             .finish_non_exhaustive()
     }
+}
+
+fn out_of_time() -> Error {
+    let note = "the transaction has no time left for its commit; nothing was written";
+    deadline_error(None, false).with_note(note)
 }
 
 fn add_write(commit: Commit, (key, write): (Bytes, Write)) -> Commit {

@@ -22,6 +22,22 @@ def in_shards(prefix, *shards):
     return [next(name for name in names if shard_of(name.encode(), 2) == shard) for shard in shards]
 
 
+def test_the_timeout_cancels_a_coroutine_that_hangs(demo, connect, keys, key):
+    async def hang(tx):
+        tx.put(key, "v")
+        await asyncio.Event().wait()
+
+    async def time_out(tx):
+        await asyncio.wait_for(asyncio.Event().wait(), 0.01)
+
+    db = connect("asyncio", demo.regions["us"])
+    with pytest.raises(tombolo.DeadlineExceededError, match="nothing was written"):
+        db.transaction(hang, timeout=0.5)
+    with pytest.raises(asyncio.TimeoutError):
+        db.transaction(time_out)
+    assert keys.get(key) is None
+
+
 def test_a_session_reads_its_transaction_over_two_shards_in_another_region(demo, connect, keys, key):
     names, session = in_shards(key, 0, 1), tombolo.Session()
 

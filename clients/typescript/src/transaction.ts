@@ -22,6 +22,8 @@ import { base64, type Bytes, type CommitResponse, toBuffer } from './wire.js';
 const WAIT_MARGIN = 500;
 /** A commit is not sent with fewer milliseconds, or with less than a tenth of the timeout. Its outcome would be unknown. */
 const COMMIT_MIN = 100;
+/** A function may run this long after the timeout, so that a read which ends then can report its own error. */
+const FUNCTION_GRACE = 250;
 
 export interface Attempt {
   /** The field `attempt` of the next request. */
@@ -110,6 +112,11 @@ export class Transaction {
   }
 }
 
+function outOfTime(): TomboloError {
+  const message = 'the transaction has no time left for its commit; nothing was written';
+  return new TomboloError({ code: 'DEADLINE_EXCEEDED', reason: 'DEADLINE', message });
+}
+
 export async function transact<T>(
   store: Store,
   body: (transaction: Transaction) => T | Promise<T>,
@@ -125,9 +132,11 @@ export async function transact<T>(
     const transaction = new Transaction(reads);
     if (stale) await reads.again(stale);
     const result = stale ? undefined : (async () => body(transaction))();
-    const [settled] = (await within(Promise.allSettled([result]), Infinity, signal)) ?? [];
+    const until = performance.now() + rest().timeout + FUNCTION_GRACE;
+    const [settled] = (await within(Promise.allSettled([result]), until, signal)) ?? [];
     const wanted = transaction.end();
     signal?.throwIfAborted();
+    if (!settled) throw outOfTime();
     const [{ checks }, writes] = [reads, settled?.status === 'fulfilled' ? wanted : []];
     const [isCurrent, hasTime] = [writes.length === 0 && reads.areCurrent, rest().timeout > Math.max(1, commitMin)];
     // Only a commit passes the turn on.
@@ -136,10 +145,7 @@ export async function transact<T>(
       [snapshot, stale] = [reads, undefined];
       continue;
     }
-    if (!hasTime) {
-      const message = 'the transaction has no time left for its commit; nothing was written';
-      throw new TomboloError({ code: 'DEADLINE_EXCEEDED', reason: 'DEADLINE', message });
-    }
+    if (!hasTime) throw outOfTime();
     let reply: CommitResponse;
     let time: number;
     try {

@@ -11,7 +11,7 @@ import os
 import socket
 import time
 import weakref
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from typing import Any, TypeAlias, TypeVar, cast
 
 from typing_extensions import TypeVarTuple, Unpack
@@ -25,6 +25,8 @@ from ..errors import InvalidArgumentError
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 Job: TypeAlias = asyncio.Task[T]
+# A timer can end this much too early.
+_TIMER_SLACK = 0.02
 
 
 class Event:
@@ -118,6 +120,10 @@ class Socket(asyncio.Protocol):
                 self._loop.call_soon_threadsafe(run)
 
 
+class OutOfTime(Exception):
+    """`Runtime.limit` has ended its work."""
+
+
 class Runtime:
     """Owns the sockets and the tasks of one client."""
 
@@ -168,6 +174,16 @@ class Runtime:
         timeout = max(until - time.monotonic(), 0)
         done, _ = await asyncio.wait(jobs, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
         return bool(done)
+
+    async def limit(self, work: Awaitable[T], until: float) -> T:
+        """Cancels the work at `until`."""
+        try:
+            return await asyncio.wait_for(work, until - time.monotonic())
+        except asyncio.TimeoutError:
+            # An earlier timeout is that of the work itself.
+            if until <= time.monotonic() + _TIMER_SLACK:
+                raise OutOfTime from None
+            raise
 
     async def sleep(self, seconds: float) -> None:
         if seconds > 0 and await self._closed.wait(seconds):

@@ -9,7 +9,6 @@ checked without it, and it then runs on that snapshot.
 
 from __future__ import annotations
 
-import json
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -21,7 +20,7 @@ from .. import _encode as encode
 from .. import _status as status
 from .._batch import Batch, Operations
 from .._proto import kv_pb2
-from .._types import CommitResult, Consistency, Data, Duration, Entry
+from .._types import CommitResult, Consistency, Data, Duration, Entry, parse_json
 from ..errors import (
     ConflictMovedError,
     DeadlineExceededError,
@@ -31,6 +30,7 @@ from ..errors import (
     TypeMismatchError,
 )
 from .calls import can_wait
+from .io import OutOfTime
 from .keys import Keys
 from .scope import Scope
 
@@ -39,6 +39,8 @@ T = TypeVar("T")
 # not pause at all.
 _PAUSE_FIRST = 0.003
 _PAUSE_MAX = 0.05
+# A function may run this long after the deadline, so that a read which ends then can report its own error.
+_FUNCTION_GRACE = 0.25
 # A commit is not sent with less time than this, or than a tenth of the transaction's. Its outcome would be unknown.
 _COMMIT_TIME_MIN = 0.1
 # Each key of a scan is a check of the commit.
@@ -99,7 +101,7 @@ class Transaction:
         if encode.data(key) not in self._writes:
             return (await self.read(key)).json(default)
         text = await self.get(key)
-        return default if text is None else json.loads(text)
+        return default if text is None else parse_json(text)
 
     async def get_many(self, keys: Iterable[Data]) -> list[bytes | None]:
         """Like `get`, for several keys at once."""
@@ -230,7 +232,7 @@ class Transaction:
         if is_current and not (has_time and self._turn and batch._checks):
             return None
         if not has_time:
-            raise DeadlineExceededError("the transaction has no time left for its commit; nothing was written")
+            raise _out_of_time()
         attempt = kv_pb2.TransactionAttempt(turn=self._turn, duration_ms=int(1000 * (monotonic() - self._begun)))
         attempt.can_wait = can_wait(attempt, self._until)
         request = kv_pb2.CommitRequest(checks=batch._checks, writes=batch._writes, attempt=attempt)
@@ -250,6 +252,10 @@ class Transaction:
         return None if is_current else decode.committed(request.checks, reply)
 
 
+def _out_of_time() -> TomboloError:
+    return DeadlineExceededError("the transaction has no time left for its commit; nothing was written")
+
+
 async def run(scope: Scope, function: Callable[[Transaction], Awaitable[T]], timeout: float, ack_regions: int) -> T:
     until, attempts, turn = monotonic() + timeout, 0, b""
     time_min = min(_COMMIT_TIME_MIN, timeout / 10)
@@ -265,7 +271,9 @@ async def run(scope: Scope, function: Callable[[Transaction], Awaitable[T]], tim
                 continue
         else:
             try:
-                result = await function(attempt)
+                result = await scope.router.runtime.limit(function(attempt), until + _FUNCTION_GRACE)
+            except OutOfTime:
+                raise _out_of_time() from None
             except Exception:
                 outcome = await attempt._commit(False, 0, time_min)
                 if outcome is None or outcome:

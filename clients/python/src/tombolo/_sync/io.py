@@ -148,6 +148,10 @@ class Socket:
                 self._socket.shutdown(socket.SHUT_RDWR)
 
 
+class OutOfTime(Exception):
+    """`Runtime.limit` has ended its work."""
+
+
 class Runtime:
     """Owns the sockets of one client."""
 
@@ -212,6 +216,10 @@ class Runtime:
         done = futures.wait(jobs, max(until - time.monotonic(), 0), futures.FIRST_COMPLETED).done
         _check_owner()
         return bool(done)
+
+    def limit(self, result: T, until: float) -> T:
+        """Does nothing: the work has run in the caller's thread, which cannot be interrupted."""
+        return result
 
     def sleep(self, seconds: float) -> None:
         if seconds > 0 and self._closed.wait(seconds):
