@@ -68,6 +68,7 @@ func (a *attempts) acquire(ctx context.Context) *connection {
 		a.giveUp(err)
 		return nil
 	}
+	a.nodes.awaitHandshake(ctx, a.patience)
 	conn := a.nodes.acquire(a.previous)
 	if conn == nil {
 		a.giveUp(ErrClosed)
@@ -143,7 +144,9 @@ func (c *Client) call(ctx context.Context, method string, request, reply proto.M
 	deadline, _ := ctx.Deadline()
 	commit, isCommit := reply.(*pb.CommitResponse)
 	minTime := min(minWriteTime, time.Until(deadline)/10)
-	for a := c.newAttempts(request); ; {
+	a := c.newAttempts(request)
+	defer a.trip.endWrite()
+	for {
 		conn := a.acquire(ctx)
 		if conn == nil {
 			return a.trip.conclude(a.err)
@@ -159,6 +162,9 @@ func (c *Client) call(ctx context.Context, method string, request, reply proto.M
 			message := "a check failed, perhaps because an earlier attempt in another region was applied"
 			return &Error{Code: codes.Unavailable, Message: message, Outcome: Unknown}
 		default:
+			if written, hasToken := reply.(sessionReply); hasToken {
+				a.trip.hasWritten(written.GetSessionToken())
+			}
 			return nil
 		}
 		// A server may end a wait long before the deadline of the call.

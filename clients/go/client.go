@@ -77,7 +77,7 @@ func Connect(config Config) (*Client, error) {
 	if len(config.Regions) == 0 {
 		return connectRegion(config, config.Endpoints)
 	}
-	client := &Client{regions: &regions{timeout: config.Timeout, policies: map[string]*knownPolicy{}}, timeout: config.Timeout}
+	client := &Client{regions: &regions{timeout: config.Timeout, policies: map[string]*knownPolicy{}, detours: map[string]*detour{}}, timeout: config.Timeout}
 	for _, listed := range config.Regions {
 		if _, err := client.Region(listed.Name); err == nil || listed.Name == "" {
 			client.Close()

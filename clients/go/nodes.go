@@ -119,6 +119,43 @@ func (n *nodes) dial(node *node) error {
 	return nil
 }
 
+// awaitHandshake waits until any node is connected or all have failed, so that no call picks a frozen node while others are
+// about to answer. It leaves half of the time for an attempt, which finds out what is wrong.
+func (n *nodes) awaitHandshake(ctx context.Context, limit time.Duration) {
+	if len(n.all) == 1 || n.isAnyReady() {
+		return
+	}
+	if deadline, hasOne := ctx.Deadline(); hasOne {
+		limit = min(limit, time.Until(deadline))
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit/2)
+	defer cancel()
+	conns := n.acquireAll()
+	results := make(chan connectivity.State, len(conns))
+	for _, conn := range conns {
+		go func() {
+			defer n.release(conn)
+			conn.Connect()
+			state := conn.GetState()
+			for (state == connectivity.Idle || state == connectivity.Connecting) && conn.WaitForStateChange(ctx, state) {
+				state = conn.GetState()
+			}
+			results <- state
+		}()
+	}
+	for range conns {
+		if <-results == connectivity.Ready {
+			return
+		}
+	}
+}
+
+func (n *nodes) isAnyReady() bool {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	return slices.ContainsFunc(n.all, func(node *node) bool { return node.current.GetState() == connectivity.Ready })
+}
+
 // acquire returns the connection of the best node, or nil after close. A node that is connected beats one that is not,
 // so a frozen node gets no calls until it answers a handshake. Then a node beats one that has failed recently.
 // Among equals, the attempts of a call take turns, from a random node on.

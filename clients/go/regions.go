@@ -45,6 +45,8 @@ type regions struct {
 	mutex     sync.Mutex
 	clusterID string
 	policies  map[string]*knownPolicy
+	// The latest detour of each namespace.
+	detours map[string]*detour
 }
 
 type region struct {

@@ -5,6 +5,7 @@ package tombolo
 import (
 	"context"
 	"math/rand/v2"
+	"regexp"
 	"strings"
 	"time"
 
@@ -28,6 +29,9 @@ func (f failure) isSilence() bool {
 	return f.Reason == "" && (f.Code == codes.DeadlineExceeded || f.Code == codes.Canceled)
 }
 
+// With these HTTP statuses, a proxy has not passed the request on, and would refuse it again. gRPC has them only in its text.
+var proxyRefusal = regexp.MustCompile(`unexpected HTTP status code received from server: (30[12378]|40[05]|41[1345]|431) `)
+
 func classify(err error, sent bool) failure {
 	s := status.Convert(err)
 	f := failure{Error: &Error{Code: s.Code(), Message: s.Message()}}
@@ -41,7 +45,7 @@ func classify(err error, sent bool) failure {
 			f.delay = detail.RetryDelay.AsDuration()
 		}
 	}
-	if strings.HasPrefix(f.Message, "grpc: error while marshaling") {
+	if strings.HasPrefix(f.Message, "grpc: error while marshaling") || f.Reason == "" && proxyRefusal.MatchString(f.Message) {
 		f.Code = codes.InvalidArgument
 	}
 	if f.Code == codes.Unimplemented && f.Message == "" {

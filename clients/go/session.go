@@ -124,12 +124,21 @@ func (c *Client) join(ctx context.Context, session *Session, tokens []string) ([
 
 // sessionFailed takes what an error says about the session: a write that is committed, or writes that are lost.
 func (n *Namespace) sessionFailed(ctx context.Context, sent []string, failure *Error) {
-	if token, err := base64.StdEncoding.DecodeString(failure.Metadata["session_token"]); err == nil && len(token) > 0 {
+	if token := failure.sessionToken(); len(token) > 0 {
 		n.session.replace(sent, token)
 	} else if failure.Reason == ErrSeenWritesLost && len(sent) > 0 {
 		// The token was too long for the error. If this fails, the next call gets the same error, and tries again.
 		_, _ = n.client.join(ctx, n.session, sent)
 	}
+}
+
+// sessionToken returns the token with which a session continues after the error, if there is one.
+func (e *Error) sessionToken() []byte {
+	token, err := base64.StdEncoding.DecodeString(e.Metadata["session_token"])
+	if err != nil {
+		return nil
+	}
+	return token
 }
 
 type sessionReply interface {

@@ -82,6 +82,8 @@ type trip struct {
 	doubted  *region
 	hasMoved bool
 	pauses   pauses
+	// The detour in which this write runs, and the detour that ends if it succeeds in the first holder.
+	detour, leftDetour *detour
 }
 
 func (rs *regions) newTrip(request proto.Message) *trip {
@@ -164,6 +166,8 @@ func (t *trip) choose(ctx context.Context) (*region, *failure) {
 				sleep(ctx, t.pauses.next())
 			}
 		case best != nil:
+			best = t.unlessDetoured(ctx, best)
+			t.trackWrite(best)
 			if err = t.regions.confirm(ctx, best); err == nil {
 				t.current, t.hasMoved = best, t.hasMoved || t.doubted != nil && t.doubted != best
 				return best, nil
@@ -185,6 +189,54 @@ func (t *trip) choose(ctx context.Context) (*region, *failure) {
 		t.failure = cmp.Or(t.failure, err)
 	}
 	return nil, t.failure
+}
+
+// unlessDetoured returns the region of the namespace's detour while that works and best lacks its writes, or else best.
+// A home has all writes of its keys, so only calls without one need detours.
+func (t *trip) unlessDetoured(ctx context.Context, best *region) *region {
+	d := t.regions.detourOf(t.namespace)
+	if d == nil || d.region == best || t.home() != "" {
+		return best
+	}
+	isUntried := slices.Contains(t.candidates(), d.region) && !slices.Contains(t.tried, d.region)
+	if !isUntried || t.regions.rank(d.region, t.namespace) > t.regions.rank(best, t.namespace) || d.ends(ctx, best) {
+		return best
+	}
+	return d.region
+}
+
+// trackWrite lets the namespace's detour follow a write to its region.
+func (t *trip) trackWrite(r *region) {
+	t.endWrite()
+	// Only this call moves to the rights of a counter.
+	seeksRights := t.failure != nil && t.failure.Reason == "RIGHTS_UNAVAILABLE"
+	if !t.isWrite || t.home() != "" || seeksRights {
+		return
+	}
+	firstHolder := slices.IndexFunc(t.regions.all, func(listed *region) bool { return holds(t.policy, listed) })
+	if r == t.regions.all[firstHolder] {
+		t.leftDetour = t.regions.detourOf(t.namespace)
+	} else {
+		t.detour = t.regions.beginDetourWrite(t.namespace, r)
+	}
+}
+
+// hasWritten records the session token of a write's reply.
+func (t *trip) hasWritten(token []byte) {
+	switch {
+	case t == nil || len(token) == 0:
+	case t.detour != nil:
+		t.detour.add(token)
+	case t.leftDetour != nil:
+		t.leftDetour.abandon()
+	}
+}
+
+func (t *trip) endWrite() {
+	if t != nil && t.detour != nil {
+		t.detour.endWrite()
+		t.detour = nil
+	}
 }
 
 // refusal is the error if no listed region can serve the call. That of a server also has addresses.
@@ -226,6 +278,8 @@ func (t *trip) waitUntil(deadline time.Time) time.Time {
 // leaves records a failed attempt, and reports whether the call leaves its region. outcome covers all attempts so far.
 func (t *trip) leaves(ctx context.Context, f failure, outcome Outcome) bool {
 	left := t.current
+	// A write that only lacks the confirmations of other regions.
+	t.hasWritten(f.sessionToken())
 	if t.isWrite && outcome != NotApplied && t.doubted == nil {
 		t.doubted = left
 	}

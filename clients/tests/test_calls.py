@@ -20,7 +20,7 @@ from support import Demo, eventually, start_demo
 # A URL, a header or a decoder of text would change each of these.
 ODD_KEYS = ["..", ".", "=a", "\xff", "a//b", "a b+c", "50%", "\x00", "a:touch", "?#"]
 NGINX = """
-daemon off; master_process off; pid nginx.pid; error_log stderr crit; events {{}}
+daemon off; master_process off; pid nginx.pid; error_log stderr crit; error_log refusals; events {{}}
 http {{
     access_log off;
     client_body_temp_path body; proxy_temp_path proxy;
@@ -131,6 +131,17 @@ def nginx(node: Node, tmp_path: Path) -> Iterator[None]:
             yield
         finally:
             process.kill()
+
+
+@pytest.mark.usefixtures("nginx")
+def test_a_request_that_is_too_large_for_the_proxy_is_sent_once(
+    driver: Driver, node: Node, key: str, tmp_path: Path
+) -> None:
+    db = driver.connect(node.endpoints, timeout=10)
+    error = failure(db.send("put", key=key, value="v" * (1 << 20)))
+    assert (error.outcome, "413" in str(error)) == ("not_applied", True), error
+    assert (tmp_path / "refusals").read_text().count("too large") == 1
+    db("put", key=key, value="small")
 
 
 @pytest.mark.usefixtures("nginx")

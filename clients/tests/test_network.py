@@ -66,6 +66,20 @@ def test_a_write_without_a_connection_has_no_effect(drivers: list[Driver], node:
     assert set(each(clients, lambda db: failure(db.send("put", key=key)).outcome)) == {"not_applied"}
 
 
+@pytest.mark.usefixtures("proxy")
+def test_no_first_call_waits_for_a_frozen_node(driver: Driver, node: Node, key: str) -> None:
+    node.write({key: "v"})
+    frozen = Proxy()
+    frozen.is_frozen = True
+    endpoints = [f"127.0.0.10:{node.port}", *node.endpoints]
+
+    def first_read(_: Handle) -> object:
+        return attempt(lambda: driver.connect(endpoints, timeout=1.5)("get", key=key))
+
+    with frozen.listening(node.port, node.http_port, host="127.0.0.10"):
+        assert any(each([Handle(driver, {})] * 16, first_read) == ["v"] * 16 for _ in range(TRIALS))
+
+
 def test_a_burst_shares_a_few_connections(db: Handle, proxy: Proxy, key: str) -> None:
     for reply in [db.send("put", key=f"{key}/{number}") for number in range(2000)]:
         wait(reply)

@@ -1,6 +1,7 @@
 """Histories of clients that list several regions, and of regions that lag or are lost."""
 
 import contextlib
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -83,6 +84,43 @@ def test_clients_continue_and_start_without_their_first_region(
     for region in small_demo.regions:
         counters = admin.in_region(region).namespace("counters")
         eventually(lambda counters=counters: [it.value for it in counters.scan(key)] == [1] * len(clients))
+
+
+def test_clients_return_only_to_a_region_that_has_their_writes(
+    drivers: list[Driver], small_demo: Demo, admin: tombolo.Client, key: str
+) -> None:
+    clients = connect(drivers, small_demo)
+    wait_for_first_region(clients, admin, key)
+    issued = {db.language: 0 for db in clients}
+
+    def issue_invoice(db: Handle) -> str:
+        """Returns the region that has written it."""
+        name = f"{key}/invoice/{db.language}"
+        assert db("transaction", changes=[[name, 1]]) == [issued[db.language]]
+        issued[db.language] += 1
+        assert db("get", key=name) == str(issued[db.language])
+        versions = admin.in_region("us").read(name).versions
+        return versions[0].region if versions else "eu"
+
+    def stay(db: Handle) -> None:
+        # Longer than a client needs to find that a region answers again.
+        until = time.monotonic() + 6
+        while time.monotonic() < until:
+            assert issue_invoice(db) == "eu"
+            time.sleep(0.2)
+
+    def upload(db: Handle) -> None:
+        # More writes than a client keeps without a join.
+        db("get", key=key)
+        for reply in [db.send("put", key=f"{key}/photo/{db.language}/{number}") for number in range(300)]:
+            wait(reply)
+
+    with small_demo.partitioned():
+        with small_demo.killed("us-1"):
+            each(clients, upload)
+        each(clients, stay)
+    each(clients, lambda db: eventually(lambda: issue_invoice(db) == "us"))
+    assert each(clients, lambda db: len(db("scan", prefix=f"{key}/photo/{db.language}/"))) == [300] * len(clients)
 
 
 def test_a_check_of_unknown_outcome_stays_in_its_region(

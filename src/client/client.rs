@@ -11,10 +11,12 @@ use crate::config::ClientConfig;
 use crate::conflicts::Conflicts;
 use crate::error::{Detail, Error, Result};
 use crate::keyspace::Keyspace;
-use crate::kv::{self, KvRequest, NodeConnection};
+use crate::kv::{self, KvRequest, NodeConnection, WriteReply};
 use crate::patience::no_answer;
 use crate::regions::{Regions, Trip};
-use crate::retry::{Classification, Pauses, Safety, Verdict, classify, may_stand};
+use crate::retry::{
+    Classification, Pauses, Safety, Verdict, classify, may_stand, with_proxy_refusal,
+};
 use crate::router::{REFRESH_INTERVAL, Route, Router, TOPOLOGY_AGE_MAX, Target};
 use crate::session::Session;
 use crate::trace::traceparent;
@@ -316,6 +318,7 @@ impl Client {
         keeps_waiting: impl Fn(&R, Instant) -> bool,
     ) -> Result<R>
     where
+        R: WriteReply,
         F: Fn(Route, Instant) -> Fut,
         Fut: Future<Output = Result<R, Status>>,
     {
@@ -378,9 +381,10 @@ impl Client {
                                     region was applied";
                         break Error::from_status(&Status::unavailable(text), true);
                     }
+                    trip.has_written(reply.write_token());
                     return Ok(reply);
                 }
-                Outcome::Failed(status) => status,
+                Outcome::Failed(status) => with_proxy_refusal(status),
                 Outcome::Silent { is_sent } => {
                     may_have_applied |= is_sent && plan.safety != Safety::Idempotent;
                     last_status = Some(no_answer(Code::DeadlineExceeded, &route.address));
@@ -442,6 +446,14 @@ impl Client {
 }
 
 struct AnyReply(Box<dyn Any + Send>);
+
+impl WriteReply for AnyReply {
+    fn write_token(&self) -> Option<&Bytes> {
+        let restored = self.0.downcast_ref::<v1::RestoreConflictResponse>();
+        let resolved = self.0.downcast_ref::<v1::ResolveConflictResponse>();
+        restored.map(|reply| &reply.session_token).or(resolved.map(|reply| &reply.session_token))
+    }
+}
 
 /// Builds the request of one attempt, with its metadata and timeout.
 pub(crate) fn unary_request<Q>(body: Q, route: &Route, until: Instant) -> Request<Q> {

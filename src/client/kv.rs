@@ -12,6 +12,7 @@ use crate::router::Route;
 use crate::token::Token;
 use crate::trace::{TraceSource, traceparent};
 use crate::transit::{MeteredChannel, Transit};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
 use std::ops::Range;
@@ -202,9 +203,15 @@ impl Protocol for Calls {
     }
 }
 
+/// A reply that may be that of a write.
+pub(crate) trait WriteReply {
+    /// The session token that covers the write.
+    fn write_token(&self) -> Option<&Bytes>;
+}
+
 /// A request that can be sent on the shared stream.
 pub(crate) trait KvRequest: Message + Clone + 'static {
-    type Response: Send + 'static;
+    type Response: WriteReply + Send + 'static;
 
     fn into_call(self) -> multiplexed_call::Request;
 
@@ -255,6 +262,12 @@ macro_rules! calls {
         $method:ident $variant:ident($request:ident -> $response:ident) $is_refusal:expr
         $(=> $needed_level:ident)? $(; $after_wait:path)?,
     )*) => {$(
+        impl WriteReply for v1::$response {
+            fn write_token(&self) -> Option<&Bytes> {
+                Some(&self.session_token)
+            }
+        }
+
         impl KvRequest for v1::$request {
             type Response = v1::$response;
 

@@ -9,8 +9,9 @@
 //!   background, so that no call waits to learn whether it is back.
 //!
 //! Modules: `placement` orders the regions for a call, `policies` reads and caches the policies,
-//! `trip` decides when a call changes its region.
+//! `trip` decides when a call changes its region, and `detour` when calls return to a preferred region.
 
+mod detour;
 mod placement;
 mod policies;
 mod trip;
@@ -28,6 +29,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tombolo_proto::v1;
 
+use detour::Detours;
 pub(crate) use placement::Purpose;
 use policies::Policies;
 pub(crate) use trip::Trip;
@@ -41,6 +43,7 @@ const CONNECT_LINGER: Duration = Duration::from_millis(100);
 pub(crate) struct Regions {
     members: Vec<Arc<Member>>,
     policies: Policies,
+    detours: Detours,
 }
 
 struct Member {
@@ -100,7 +103,7 @@ impl Regions {
             let client = Client::new(config, router, None);
             members.push(Arc::new(Member { name, client, probe_at: Mutex::default() }));
         }
-        let regions = Self { members, policies: Policies::default() };
+        let regions = Self { members, policies: Policies::default(), detours: Detours::default() };
         regions.discover(Instant::now() + config.deadline).await?;
         Ok(regions)
     }

@@ -108,6 +108,24 @@ pub(crate) fn classify(status: &Status, safety: Safety) -> Classification {
 }
 
 /// Whether another attempt may succeed, for a status without the metadata `retry`.
+/// Gives the code of a refusal to an HTTP status with which a proxy has not passed the request on, and would refuse it
+/// again. tonic has that status only in its text, which differs for a reply with a body.
+pub(crate) fn with_proxy_refusal(status: Status) -> Status {
+    let http = ["mapped from HTTP status code ", "while receiving response with status: "]
+        .iter()
+        .find_map(|words| status.message().split_once(words)?.1.get(..3)?.parse::<u16>().ok());
+    match http {
+        Some(http @ (301..=303 | 307 | 308 | 400 | 405 | 411 | 413..=415 | 431))
+            if status.details().is_empty() =>
+        {
+            Status::invalid_argument(format!(
+                "a proxy has refused the request with HTTP status {http}"
+            ))
+        }
+        Some(_) | None => status,
+    }
+}
+
 fn has_transient_code(status: &Status) -> bool {
     match status.code() {
         // A node that shuts down cancels its unfinished calls.

@@ -199,15 +199,49 @@ async fn a_client_fails_over_with_its_session_and_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_leaves_a_holder_that_lacks_what_the_session_has_seen() {
+async fn a_causal_read_leaves_a_holder_that_lacks_what_the_session_has_seen() {
     let setup = Proxied::start(&["us", "eu"]).await;
     let session = Session::new();
     setup.world.cut("us", "eu");
     setup.world.client("eu").namespace("default").put("k", "v").session(&session).await.unwrap();
 
     let keys = setup.client(&["us", "eu"]).await.namespace("default").with_session(&session);
-    let got = keys.get("k").deadline(Duration::from_secs(16)).await.unwrap();
+    let got = keys.get("k").consistency(Consistency::Causal);
+    let got = got.deadline(Duration::from_secs(16)).await.unwrap();
     assert_eq!(got.value().unwrap(), "v");
+    setup.world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_returns_only_to_a_region_that_has_its_writes() {
+    let mut setup = Proxied::start(&["us", "eu"]).await;
+    let keys = setup.client(&["us", "eu"]).await.namespace("default");
+    setup.wait_until_written_in("us", &keys).await;
+    setup.world.cluster.node("us").stop().await;
+    setup.world.cut("us", "eu");
+    // More than the client keeps without a join.
+    for number in 0..300 {
+        keys.put(format!("photo/{number}"), "v").await.unwrap();
+    }
+    setup.world.cluster.start_region("us").await;
+    for _ in 0..50 {
+        assert!(keys.get("photo/0").await.unwrap().value().is_some());
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+
+    setup.world.heal();
+    in_time("the busy client returns", async {
+        for number in 0.. {
+            let written = keys.put("last", format!("{number}")).await.unwrap();
+            let got = keys.get("last").await.unwrap();
+            assert_eq!(got.versions[0].dot, written.dot);
+            if got.versions[0].origin_region == "us" {
+                break;
+            }
+        }
+    })
+    .await;
+    assert_eq!(keys.scan().prefix("photo/").count().await.unwrap(), 300);
     setup.world.stop().await;
 }
 

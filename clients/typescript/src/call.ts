@@ -123,13 +123,23 @@ export class Caller {
     }
   }
 
-  async #repeat<T>({ write, goesOn, purpose = {}, ...request }: Call, options: CallOptions): Promise<T> {
+  async #repeat<T>({ purpose = {}, ...call }: Call, options: CallOptions): Promise<T> {
+    const trip = this.trip(purpose);
+    try {
+      const reply = await this.#repeatOn<T & { sessionToken?: string }>(trip, call, options);
+      trip?.hasWritten(reply.sessionToken);
+      return reply;
+    } finally {
+      trip?.endWrite();
+    }
+  }
+
+  async #repeatOn<T>(trip: Trip | undefined, { write, goesOn, ...request }: Call, options: CallOptions): Promise<T> {
     const { signal } = options;
     const timeout = this.timeout(options);
     const until = performance.now() + timeout;
     if (write?.id !== undefined) request.body = { ...request.body, requestId: encodeRequestId(write.id) };
     // With a short timeout, too, a silent node or a dead connection leaves time for another attempt.
-    const trip = this.trip(purpose);
     let patience = Math.min(ATTEMPT_MS, Math.max(timeout / (trip ? 4 : 2), ATTEMPT_MIN_MS));
     // An attempt with less time would only turn a clear refusal into an unknown outcome.
     const lastStart = until - Math.min(ATTEMPT_MIN_MS, timeout / 4);

@@ -6,6 +6,7 @@
  */
 
 import type { Caller } from './call.js';
+import { Detour } from './detour.js';
 import { amended, invalid, TomboloError } from './error.js';
 import { Failure, isTransient } from './failure.js';
 import { within } from './time.js';
@@ -156,6 +157,7 @@ export class Regions {
   readonly all: readonly Region[];
   readonly #known = new Map<string, Known>();
   readonly #reading = new Map<string, Promise<Namespace | TomboloError>>();
+  readonly #detours = new Map<string, Detour>();
 
   constructor(
     callers: [name: string, caller: Caller][],
@@ -163,6 +165,20 @@ export class Regions {
   ) {
     const cluster = {};
     this.all = callers.map(([name, caller]) => new Region(name, caller, cluster));
+  }
+
+  detour(namespace: string): Detour | undefined {
+    const found = this.#detours.get(namespace);
+    return found?.hasEnded ? undefined : found;
+  }
+
+  /** Begins a write in a region other than the first holder. The caller counts it out again. */
+  beginDetourWrite(namespace: string, region: Region): Detour {
+    const found = this.detour(namespace);
+    const detour = found?.region === region ? found : new Detour(region, namespace);
+    this.#detours.set(namespace, detour);
+    detour.runningWrites++;
+    return detour;
   }
 
   /** A namespace with its policy, from the cache if that is recent. */

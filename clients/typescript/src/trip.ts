@@ -9,6 +9,7 @@
  * - After an unknown outcome, a write that is unsafe to execute twice is sent only to the same region.
  */
 
+import type { Detour } from './detour.js';
 import { amended, hasReason, refused, TomboloError } from './error.js';
 import { type Failure, isTransient } from './failure.js';
 import type { Nodes } from './nodes.js';
@@ -48,6 +49,9 @@ export class Trip {
   /** The region of the first attempt that may have been applied, and whether the write has gone to another since. */
   #doubted: Region | undefined;
   #hasMoved = false;
+  /** The detour in which this write runs, and the detour that ends if it succeeds in the first holder. */
+  #detour: Detour | undefined;
+  #leftDetour: Detour | undefined;
 
   constructor(
     private readonly regions: Regions,
@@ -67,10 +71,12 @@ export class Trip {
       const policy = this.#namespace ? await this.regions.policy(this.#namespace, limits) : undefined;
       let error = policy instanceof TomboloError ? policy : null;
       if (!(policy instanceof TomboloError)) this.#policy = policy;
-      const best = this.#best();
+      let best = this.#best();
       if (error) {
         if (isTransient(error)) await rest();
       } else if (best) {
+        best = await this.#unlessDetoured(best, limits);
+        this.#trackWrite(best);
         error = await best.confirm(limits);
         if (!error) {
           this.#hasMoved ||= (this.#doubted ?? best) !== best;
@@ -110,6 +116,8 @@ export class Trip {
   /** Records a failed attempt, and returns whether the call leaves its region. */
   async leaves(failure: Failure, mayHaveApplied: boolean, limits: Limits): Promise<boolean> {
     const left = this.#current;
+    // A write that only lacks the confirmations of other regions.
+    this.hasWritten(failure.error.details.session_token);
     if (mayHaveApplied) this.#doubted ??= left;
     if (!left || !(await this.#shouldLeave(left, failure, limits))) return false;
     this.#tried.add(left);
@@ -119,6 +127,17 @@ export class Trip {
     // Another home may have taken over. Reads do not need to know.
     else if (this.purpose.write && this.#home()) await this.#refresh(limits);
     return true;
+  }
+
+  /** Records the session token of a write's reply. */
+  hasWritten(token: string | undefined): void {
+    if (token && this.#detour) this.#detour.add(token);
+    else if (token && this.#leftDetour) this.#leftDetour.hasEnded = true;
+  }
+
+  endWrite(): void {
+    if (this.#detour) this.#detour.runningWrites--;
+    this.#detour = undefined;
   }
 
   /** Forgets the failures of a stream that works again. */
@@ -139,6 +158,27 @@ export class Trip {
     if (name === undefined || error.outcome !== 'unknown') return error;
     const message = `${error.message}; repeat it only in region \`${name}\``;
     return amended(error, { message, details: { ...error.details, repeat_in_region: name } });
+  }
+
+  /**
+   * The region of the namespace's detour while that works and `best` lacks its writes, or else `best`. A home has all
+   * writes of its keys, so only calls without one need detours.
+   */
+  async #unlessDetoured(best: Region, limits: Limits): Promise<Region> {
+    const detour = this.regions.detour(this.#namespace);
+    if (!detour || detour.region === best || this.#home()) return best;
+    const isUntried = this.#candidates().includes(detour.region) && !this.#tried.has(detour.region);
+    if (!isUntried || detour.region.rank(this.#namespace) > best.rank(this.#namespace)) return best;
+    return (await detour.ends(best, limits)) ? best : detour.region;
+  }
+
+  /** Lets the namespace's detour follow a write to its region. */
+  #trackWrite(region: Region): void {
+    this.endWrite();
+    // Only this call moves to the rights of a counter.
+    if (!this.purpose.write || this.#home() || this.#failure?.reason === 'RIGHTS_UNAVAILABLE') return;
+    if (region === this.#holders()[0]) this.#leftDetour = this.regions.detour(this.#namespace);
+    else this.#detour = this.regions.beginDetourWrite(this.#namespace, region);
   }
 
   #home(): string | undefined {

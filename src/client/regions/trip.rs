@@ -12,6 +12,7 @@
 //! Not here: the choice of a node, and the pauses within a region (`client`, `scan`, `watch`).
 
 use super::Regions;
+use super::detour::{Detour, DetourWrite};
 use super::placement::{Placement, Purpose};
 use super::policies::optional_until;
 use crate::client::{Client, deadline_error};
@@ -19,6 +20,7 @@ use crate::error::{Error, Result};
 use crate::patience::Patience;
 use crate::refusal::PolicyRefusal;
 use crate::retry::{Pauses, Safety, Verdict, classify};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +50,9 @@ struct State {
     /// Why the call has left its last region.
     failure: Option<Error>,
     pauses: Pauses,
+    detour_write: Option<DetourWrite>,
+    /// The detour that ends if this write succeeds in the first holder.
+    left_detour: Option<Arc<Detour>>,
 }
 
 /// The first attempt that may have been applied.
@@ -82,6 +87,8 @@ impl Trip {
                 unknown: None,
                 failure: None,
                 pauses: Pauses::default(),
+                detour_write: None,
+                left_detour: None,
             })
         }))
     }
@@ -123,6 +130,13 @@ impl Trip {
         }
     }
 
+    /// Records the session token of a write's reply.
+    pub(crate) fn has_written(&self, token: Option<&Bytes>) {
+        if let Some(state) = &self.0 {
+            state.has_written(token.cloned());
+        }
+    }
+
     /// Forgets the failures of a stream that works again.
     pub(crate) fn succeeded(&mut self) {
         if let Some(state) = &mut self.0 {
@@ -158,6 +172,15 @@ impl Trip {
 }
 
 impl State {
+    fn has_written(&self, token: Option<Bytes>) {
+        let Some(token) = token else { return };
+        if let Some(write) = &self.detour_write {
+            write.add(token);
+        } else if let Some(detour) = &self.left_detour {
+            detour.abandon();
+        }
+    }
+
     // Boxed, because reading a policy is a call, too.
     fn region(&mut self, until: Instant) -> BoxFuture<'_, Result<Client>> {
         Box::pin(async move {
@@ -200,6 +223,8 @@ impl State {
                 self.tried.clear();
                 continue;
             };
+            let index = self.unless_detoured(index, &candidates, until).await;
+            self.track_write(index);
             let member = &regions.members[index];
             let limit = if candidates.len() > 1 { self.answer_until(index, until) } else { until };
             let error = match timeout_at(limit, member.router().reach()).await {
@@ -214,6 +239,46 @@ impl State {
             self.refresh(None, until).await;
         }
         Err(self.failure.clone().unwrap_or_else(|| deadline_error(None, false)))
+    }
+
+    /// A home has all writes of its keys, so only calls without one need detours.
+    fn has_home(&self) -> bool {
+        self.placement.as_ref().is_some_and(|placement| placement.home(&self.purpose).is_some())
+    }
+
+    /// The region of the namespace's detour while that works and `best` lacks its writes, or else `best`.
+    async fn unless_detoured(&self, best: usize, untried: &[usize], until: Instant) -> usize {
+        let Some(detour) = self.regions.detours.of(&self.namespace) else { return best };
+        let works = untried.contains(&detour.region) && self.rank(detour.region) <= self.rank(best);
+        if detour.region == best || !works || self.has_home() {
+            return best;
+        }
+        let now = Instant::now();
+        let limit = now + until.saturating_duration_since(now) / 3;
+        if detour.ends(&self.regions.members[best].name, limit).await {
+            best
+        } else {
+            detour.region
+        }
+    }
+
+    /// Lets the namespace's detour follow a write to its region.
+    fn track_write(&mut self, region: usize) {
+        self.detour_write = None;
+        // Only this call moves to the rights of a counter.
+        let seeks_rights =
+            self.failure.as_ref().and_then(Error::reason) == Some("RIGHTS_UNAVAILABLE");
+        if !matches!(self.purpose, Purpose::Write { .. }) || self.has_home() || seeks_rights {
+            return;
+        }
+        let Regions { members, detours, .. } = &*self.regions;
+        let Some(placement) = &self.placement else { return };
+        if members[..region].iter().any(|member| placement.is_held_by(&member.name)) {
+            self.detour_write =
+                Some(detours.begin_write(&self.namespace, region, &members[region].client));
+        } else {
+            self.left_detour = detours.of(&self.namespace);
+        }
     }
 
     /// The regions that can serve the call, best first.
@@ -291,6 +356,8 @@ impl State {
                 self.pin_if_needed();
             }
             let error = Error::from_status(status, false);
+            // A write that only lacks the confirmations of other regions.
+            self.has_written(error.detail().and_then(|detail| detail.session_token()));
             if !self.should_leave(region, status, &error, until).await {
                 return false;
             }

@@ -72,6 +72,9 @@ class Trip:
         """Records a failed attempt. Returns whether the call leaves its region, and so needs no pause."""
         return False
 
+    def end(self, reply: Message | None) -> None:
+        """Follows the last attempt of a unary call."""
+
     def succeeded(self) -> None:
         """Forgets the failures of a stream that works again."""
 
@@ -103,12 +106,15 @@ def call(
     if request.ByteSize() > _REQUEST_BYTES_MAX:
         message = f"a request of {request.ByteSize()} bytes exceeds the limit of every node: split it"
         raise InvalidArgumentError(message, reason="MESSAGE_TOO_LARGE")
+    reply = None
     try:
         reply = _retry(trip, method, request, key, forward, may_wait)
         if trip.is_in_doubt() and isinstance(reply, CommitResponse) and not reply.committed:
             raise UnavailableError("a check failed, perhaps because an earlier attempt in another region was applied")
     except TomboloError as error:
         raise trip.conclude(error) from None
+    finally:
+        trip.end(reply)
     return reply
 
 

@@ -15,6 +15,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from time import monotonic
 
+from google.protobuf.message import Message
+
 from .. import _placement as placement
 from .. import _status as status
 from .._admin import NamespaceInfo
@@ -23,6 +25,7 @@ from .._placement import Need, Purpose
 from .._status import Verdict
 from ..errors import ClosedError, OutcomeUnknownError, TomboloError
 from .calls import Trip
+from .detour import Detour
 from .regions import Regions, optional_until
 from .router import Router
 
@@ -51,7 +54,25 @@ class FailoverTrip(Trip):
         self._unknown: _Unknown | None = None
         # Whether the current attempt ends early, to leave time for another region.
         self._is_shortened = False
+        # The detour in which this write runs, and the detour that ends if it succeeds in the first holder.
+        self._detour: Detour | None = None
+        self._left_detour: Detour | None = None
         self.succeeded()
+
+    def end(self, reply: Message | None) -> None:
+        self._has_written(getattr(reply, "session_token", None))
+        self._end_write()
+
+    def _has_written(self, token: bytes | None) -> None:
+        if token and self._detour:
+            self._detour.add(token)
+        elif token and self._left_detour:
+            self._left_detour.has_ended = True
+
+    def _end_write(self) -> None:
+        if self._detour:
+            self._detour.end_write()
+        self._detour = None
 
     def succeeded(self) -> None:
         # The regions that the call has left since its last pause, and why it has left the last one.
@@ -109,7 +130,8 @@ class FailoverTrip(Trip):
                 self.runtime.sleep(pause)
                 self._tried.clear()
                 continue
-            region = min(untried, key=self._rank)
+            region = self._unless_detoured(min(untried, key=self._rank), untried, until)
+            self._track_write(region)
             error = self._regions.routers[region].reach(self._answer_until(until) if untried[1:] else until)
             if error is None:
                 return region
@@ -119,6 +141,31 @@ class FailoverTrip(Trip):
             self._failure = self._failure or status.prefixed(f"region `{region}`", error)
             self._refresh(optional_until(until))
         raise self._failure or status.deadline_exceeded()
+
+    def _has_home(self) -> bool:
+        """A home has all writes of its keys, so only calls without one need detours."""
+        return placement.home_of(self._policy, self._purpose) is not None
+
+    def _unless_detoured(self, best: str, untried: list[str], until: float) -> str:
+        """The region of the namespace's detour while that works and `best` lacks its writes, or else `best`."""
+        detour = self._regions.detour(self._namespace)
+        if detour is None or detour.region == best or self._has_home():
+            return best
+        if detour.region not in untried or self._rank(detour.region) > self._rank(best):
+            return best
+        return best if detour.ends(best, monotonic() + (until - monotonic()) / 3) else detour.region
+
+    def _track_write(self, region: str) -> None:
+        """Lets the namespace's detour follow a write to its region."""
+        self._end_write()
+        # Only this call moves to the rights of a counter.
+        seeks_rights = self._failure is not None and self._failure.reason == "RIGHTS_UNAVAILABLE"
+        if not self._purpose.is_write or self._has_home() or seeks_rights:
+            return
+        if region == placement.candidates(self._policy, self._regions.names, self._purpose)[0]:
+            self._left_detour = self._regions.detour(self._namespace)
+        else:
+            self._detour = self._regions.begin_detour_write(self._namespace, region)
 
     def _candidates(self) -> list[str]:
         found = placement.candidates(self._policy, self._regions.names, self._purpose)
@@ -163,6 +210,8 @@ class FailoverTrip(Trip):
         region = self._current
         if region is None:
             return False
+        # A write that only lacks the confirmations of other regions.
+        self._has_written(status.session_token(error))
         if self.may_have_applied:
             self._unknown = self._unknown or _Unknown(region)
             self._pin_if_needed()

@@ -24,6 +24,7 @@ from .._proto.namespace_pb2 import GetNamespaceRequest
 from .._topology import Expected
 from ..errors import DeadlineExceededError, InvalidArgumentError, NotFoundError, TomboloError, UnavailableError
 from .calls import Trip, call
+from .detour import Detour
 from .io import Job, Runtime
 from .router import Router
 
@@ -81,12 +82,28 @@ class Regions:
         self._probe_at: dict[str, float] = {}
         self._avoid_until: dict[tuple[str, str], float] = {}
         self._known: dict[str, _Known] = {}
+        self._detours: dict[str, Detour] = {}
         self._reset()
         runtime.after_fork(self._reset)
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
         self._reading: dict[str, _Reading] = {}
+        for detour in self._detours.values():
+            detour.reset()
+
+    def detour(self, namespace: str) -> Detour | None:
+        found = self._detours.get(namespace)
+        return None if found is None or found.has_ended else found
+
+    def begin_detour_write(self, namespace: str, region: str) -> Detour:
+        """Begins a write in a region other than the first holder. `Detour.end_write` must follow."""
+        with self._lock:
+            detour = self._detours.get(namespace)
+            if detour is None or detour.region != region or not detour.begin_write():
+                detour = self._detours[namespace] = Detour(region, self.routers[region], namespace)
+                detour.begin_write()
+            return detour
 
     def connect(self, until: float) -> None:
         """Waits until one region has answered. Raises if an endpoint belongs to another region than its name says."""
