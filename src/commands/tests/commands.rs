@@ -290,7 +290,10 @@ async fn a_commit_is_read_in_every_usual_encoding_but_a_value_is_not_decoded() {
     for (mark, end) in [("\u{feff}", "\n"), ("\u{feff}", "\r\n"), ("", "\r")] {
         let text = "{\"writes\": [\n\n{\"key\": \"k\", \"value\": \"Zoë\"}]}\n".replace('\n', end);
         let text = format!("{mark}{text}");
-        for saved in [utf16(&text, u16::to_le_bytes), utf16(&text, u16::to_be_bytes), text.into()] {
+        let marked = format!("\u{feff}{}", text.trim_start_matches(mark));
+        for saved in
+            [utf16(&marked, u16::to_le_bytes), utf16(&marked, u16::to_be_bytes), text.into()]
+        {
             line("put k -").input(saved.clone()).at(&region).await.text();
             assert_eq!(line("get k").at(&region).await.out, saved);
             line("commit -").input(saved).at(&region).await.text();

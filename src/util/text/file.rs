@@ -22,8 +22,8 @@ pub enum ReadError {
     TooLarge { limit: u64 },
     #[error("line {line} is not UTF-8; save the file as UTF-8")]
     NotText { line: usize },
-    #[error("it is UTF-32; save the file as UTF-8")]
-    Utf32,
+    #[error("it is UTF-32, or UTF-16 without a byte order mark; save the file as UTF-8")]
+    OtherEncoding,
 }
 
 impl ReadError {

@@ -15,7 +15,7 @@ mod printable;
 mod secrets;
 mod value;
 
-pub use encoding::{Decoder, Encoding, decode};
+pub use encoding::{Decoder, decode};
 pub use file::{
     ReadError, SMALL_FILE_BYTES_MAX, read, read_from, read_pem, read_text, read_text_from,
 };
