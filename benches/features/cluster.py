@@ -71,7 +71,7 @@ class Cluster:
     def load(self, namespace: str, records: Iterator[tuple[str, str]]) -> None:
         with (self.folder / "records.tsv").open("w") as file:
             file.writelines(f"{key}\t{value}\n" for key, value in records)
-        self.run(f"load -n {namespace} {file.name}")
+        self.run(f"load --literal -n {namespace} {file.name}")
 
     def measure(self, line: str) -> tuple[float, int]:
         """The seconds and the peak memory in KiB of a command."""

@@ -7,7 +7,7 @@
 
 mod losses;
 mod output;
-mod region;
+pub(crate) mod region;
 
 use crate::backup::protection::check_dump;
 use crate::connection::{Connection, DEFAULT_NAMESPACE};
@@ -21,9 +21,10 @@ use crate::read_level::{ReadLevel, parse_consistency};
 use crate::stored::StoredRecord;
 use bytes::Bytes;
 use clap::ValueEnum;
-use futures::stream::{BoxStream, StreamExt, TryStreamExt};
+use futures::stream::{StreamExt, TryStreamExt};
 use losses::Losses;
 use output::{Output, Written};
+use region::Records;
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -38,14 +39,11 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Records read ahead from a data directory.
 const READ_AHEAD_MAX: usize = 256;
 
-const UNKNOWN_OPTIONS: &str = "there is no unfinished dump, so the file itself is continued; \
-                               whether it has the same namespace and options cannot be checked";
-
 /// Writes all records, one per line, sorted by key
 ///
-/// Records keep their expiry times, and a typed value has a record for each element. FILE is
-/// replaced only by a finished dump. If a data directory is damaged or may lack writes, the dump has
-/// what is there, and the exit code is 1.
+/// Records keep their expiry times and concurrent values, and a typed value has a record for each
+/// element. FILE is replaced only by a finished dump. If a data directory is damaged or may lack
+/// writes, the dump has what is there, and the exit code is 1.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -60,16 +58,22 @@ pub struct Dump {
     /// Line format [default: by the file's name, else jsonl]
     #[arg(long, value_enum, ignore_case = true)]
     pub format: Option<LineFormat>,
-    /// Write all concurrent values of a key, not only the newest
+    /// Write all concurrent values of a key; this is the default
     #[arg(long)]
     pub siblings: bool,
+    /// Write only the newest of a key's concurrent values
+    #[arg(long, conflicts_with = "siblings")]
+    pub newest: bool,
+    /// Leave out expiry times, so that loaded values do not expire
+    #[arg(long)]
+    pub no_expiries: bool,
     /// Only keys with this prefix
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<String>,
     /// linearizable, local, global, or stale:DURATION
     #[arg(long, value_name = "LEVEL", value_parser = parse_consistency, default_value = "linearizable")]
     pub consistency: ReadLevel,
-    /// Continue an interrupted dump after its last complete line
+    /// Continue an unfinished dump after its last complete line, if there is one
     #[arg(long)]
     pub resume: bool,
     /// Read a data directory instead of a region: a stopped node's, or a copy that a node kept
@@ -86,7 +90,14 @@ pub struct Dump {
     pub connection: Connection,
 }
 
-type Records = BoxStream<'static, Result<StoredRecord, Failure>>;
+/// The records to dump, and where they come from.
+struct Origin {
+    /// Tells the namespace from those of other regions and directories.
+    name: String,
+    records: Records,
+    /// Whether records may be missing.
+    has_gaps: bool,
+}
 
 pub(crate) async fn dump(args: &Dump, io: &mut Io) -> Result<Exit, Failure> {
     let prefix = args.connection.key_encoding.parse(args.prefix.as_deref().unwrap_or_default())?;
@@ -106,16 +117,14 @@ pub(crate) async fn dump(args: &Dump, io: &mut Io) -> Result<Exit, Failure> {
     let after = written.as_ref().and_then(|it| it.last.as_ref()).map(Record::position);
     // The last key may have more elements.
     let start = after.as_ref().map(|(key, _)| key.clone()).unwrap_or_default();
-    let (namespace, records, has_gaps) = args.records(prefix.clone(), start.clone(), io).await?;
-    let options = args.content_options(&namespace, format, &prefix);
+    let Origin { name, records, has_gaps } =
+        args.records(prefix.clone(), start.clone(), io).await?;
+    let options = args.content_options(&name, format, &prefix);
     if let Some(written) = written.as_ref().filter(|it| it.last.is_some()) {
         written.check_options(&args.file, &options).map_err(|error| args.failed(&error))?;
-        if !written.is_unfinished {
-            writeln!(io.err, "warning: {UNKNOWN_OPTIONS}")?;
-        }
         writeln!(io.err, "continuing at key \"{}\"", start.escape_ascii())?;
     }
-    let mut reader = Reader { records, losses: Losses::new(format, args.siblings), after };
+    let mut reader = Reader { records, losses: Losses::new(format, args), after };
     let first = reader.next(io).await?;
     let output = match written {
         _ if args.file.as_os_str() == "-" => Ok(None),
@@ -145,7 +154,9 @@ pub(crate) async fn dump(args: &Dump, io: &mut Io) -> Result<Exit, Failure> {
     let copied = copied.await;
     let summary = progress.finish();
     if let Err(failure) = copied {
-        if let Some(unfinished) = output.and_then(Output::abandon) {
+        // Other options would need another dump.
+        let can_continue = !matches!(failure, Failure::Usage(_));
+        if let Some(unfinished) = output.and_then(|output| output.abandon(can_continue)) {
             let unfinished = unfinished.to_string_lossy();
             writeln!(io.err, "{} is incomplete; continue with --resume", printable(&unfinished))?;
         }
@@ -156,8 +167,7 @@ pub(crate) async fn dump(args: &Dump, io: &mut Io) -> Result<Exit, Failure> {
         None => io.out.flush()?,
     }
     writeln!(io.err, "{}", summary.line())?;
-    reader.losses.report(&mut io.err)?;
-    if has_gaps || reader.losses.has_left_out() {
+    if has_gaps || reader.losses.is_inexact {
         return Err(Failure::Other("the dump is incomplete; see the warnings above".into()));
     }
     Ok(Exit::Ok)
@@ -199,24 +209,24 @@ fn read_directory(namespace: Box<dyn StoredNamespace>, prefix: Bytes, start: Byt
 }
 
 impl Dump {
-    /// The name of the namespace, and its records with this key prefix, from the key `start` on. Also
-    /// whether some may be missing.
-    async fn records(
-        &self,
-        prefix: Bytes,
-        start: Bytes,
-        io: &mut Io,
-    ) -> Result<(String, Records, bool), Failure> {
+    /// The records with this key prefix, from the key `start` on.
+    async fn records(&self, prefix: Bytes, start: Bytes, io: &mut Io) -> Result<Origin, Failure> {
         let Some(dir) = &self.data_dir else {
             let (client, keys) = self.connection.connect(io, Some(TIMEOUT)).await?;
             if !is_stream(&self.file) {
                 check_dump(&client, keys.name(), self.consistency, &self.consent, io).await?;
             }
-            return Ok((
-                keys.name().into(),
-                region::read(&keys, prefix, start, self.consistency),
-                false,
-            ));
+            let cluster = client.cluster().await?;
+            // Clusters and regions can have equal names.
+            let name = format!(
+                "namespace {} of region {} ({:x}) in cluster {}",
+                keys.name(),
+                cluster.region,
+                cluster.founding_id,
+                cluster.cluster_id
+            );
+            let records = region::read(&keys, prefix, start, self.consistency);
+            return Ok(Origin { name, records, has_gaps: false });
         };
         let open = io.open_stored.ok_or_else(|| {
             Failure::Usage("this program cannot read data directories; use `tombolo`".into())
@@ -232,22 +242,24 @@ impl Dump {
             .iter()
             .try_for_each(|gap| writeln!(io.err, "warning: {}", printable(gap)))?;
         let has_gaps = !namespace.gaps().is_empty();
-        Ok((name, read_directory(namespace, prefix, start), has_gaps))
+        let records = read_directory(namespace, prefix, start);
+        Ok(Origin { name: format!("namespace {name}"), records, has_gaps })
     }
 
-    /// The options that decide the content, as one line. The endpoint is not among them, because
-    /// another node may continue a dump.
-    fn content_options(&self, namespace: &str, format: LineFormat, prefix: &[u8]) -> String {
+    /// What decides the content, as one line. The endpoint is no part of it, because another node of the
+    /// region may continue a dump.
+    fn content_options(&self, origin: &str, format: LineFormat, prefix: &[u8]) -> String {
         let directory = |dir: &PathBuf| {
             let dir = dir.canonicalize().unwrap_or_else(|_| dir.clone());
             format!("--data-dir \"{}\"", dir.as_os_str().as_encoded_bytes().escape_ascii())
         };
         let shards = Vec::from_iter(self.shards.iter().map(u16::to_string));
         let options = [
-            Some(format!("--namespace {namespace}")),
+            Some(format!("{origin},")),
             format.to_possible_value().map(|it| format!("--format {}", it.get_name())),
             (!prefix.is_empty()).then(|| format!("--prefix \"{}\"", prefix.escape_ascii())),
-            self.siblings.then(|| "--siblings".to_owned()),
+            self.newest.then(|| "--newest".to_owned()),
+            self.no_expiries.then(|| "--no-expiries".to_owned()),
             self.data_dir.as_ref().map(directory),
             (!shards.is_empty()).then(|| format!("--shards {}", shards.join(","))),
         ];

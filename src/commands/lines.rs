@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 pub(crate) use json::{JsonLine, problem_of};
 pub(crate) use name::{Compression, FileType, is_stream};
-pub(crate) use record::{Expiry, Record};
+pub(crate) use record::{Expiry, Record, UNIX_TIMES};
 pub(crate) use row::{COLUMNS, read as read_row};
 
 /// Maximum size of a record in a file. Fits the largest value that a node can accept, with six bytes
@@ -64,10 +64,15 @@ impl LineFormat {
                 line.extend(serde_json::to_vec(&JsonLine::of(record)).unwrap_or_default())
             }
             Self::Tsv => {
+                let start = line.len();
                 // At the start of a file, this character would be a byte order mark.
                 line.extend(escape(&record.key).replace('\u{feff}', "\\xef\\xbb\\xbf").bytes());
                 line.push(b'\t');
                 line.extend(escape(&record.value).bytes());
+                if is_tsv_header(&line[start..]) {
+                    let escaped = format!("\\x{:02x}", line[start]);
+                    line.splice(start..=start, escaped.into_bytes());
+                }
             }
             Self::Csv => row::write(record, line),
         }
@@ -98,6 +103,17 @@ impl LineFormat {
         let (key, value) = line.split_at(tab.ok_or("no TAB between key and value")?);
         Ok((key, &value[1..]))
     }
+}
+
+/// Whether a line with tabs names the column `key`, and cannot be meant as a record.
+pub(crate) fn is_tsv_header(line: &[u8]) -> bool {
+    let cells = || line.split(|&byte| byte == b'\t').map(<[u8]>::trim_ascii);
+    let names = |name: &[u8]| {
+        cells().any(|cell| match cell {
+            [b'"', text @ .., b'"'] | text => text.eq_ignore_ascii_case(name),
+        })
+    };
+    names(b"key") && (names(b"value") || 2 < cells().count())
 }
 
 /// Encodes any bytes as one line of printable text. [`unescape`] is the inverse.
@@ -249,6 +265,7 @@ mod tests {
             (LineFormat::Jsonl, "{\"key\":\"a\",\"value\":\"\",\"tll\":1}", "unknown field `tll`"),
             (LineFormat::Jsonl, r#"{"key":"a","value":"","ttl":-1}"#, "at least 1ms"),
             (LineFormat::Jsonl, r#"{"key":"a","value":"","ttl":"30M"}"#, "min or months"),
+            (LineFormat::Jsonl, r#"{"key":"a","value":"","ttl":1800000000}"#, "a Unix time"),
             (LineFormat::Jsonl, r#"{"key":"a","value":"","expires":1}"#, "expected a time"),
             (LineFormat::Jsonl, r#"{"key":"a","value":"","type":"list"}"#, "none of register"),
             (LineFormat::Jsonl, "{\"key\":\"a\",\"key_b64\":\"\",\"value\":\"\"}", "both `key`"),

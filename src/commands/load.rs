@@ -6,25 +6,28 @@
 //!
 //! Invariants:
 //! * Records with the same key are written in the order of the file.
-//! * Memory is bounded by the client's `BulkWriter`, and [`READ_AHEAD`]. Only `--replace` remembers every key.
+//! * Nothing is lost or changed without an option that allows it. A file is read twice, so that all of its own
+//!   problems show before the first write. A stream stops at the first problem.
+//! * Memory is bounded, except for what `repeats` and `elements` remember of each key.
 //! * After a malformed record or Ctrl-C, the load finishes all records that it has passed to the
 //!   writer before it saves the count.
 //! * Nothing is written before the options, the format and the resume file are checked.
 //!
 //! Modules: `source` unpacks and decodes the input, `input` chooses its format; `json`, `export`, `tsv` and
-//! `table` (with `rows`, `layout` and `readings`) read the formats into a `sink`; `key` finds the key
-//! of a malformed record; `change` turns records into writes.
+//! `table` (with `rows`, `layout` and `readings`) read the formats into a `sink`; `change` turns records
+//! into writes; `repeats` compares records with each other, and `elements` with stored sets and maps.
 //!
 //! Not here: batches and retries (`tombolo-client`).
 
 mod change;
+mod elements;
 mod export;
 mod input;
 mod json;
-mod key;
 mod layout;
 mod options;
 mod readings;
+mod repeats;
 mod resume;
 mod rows;
 mod sink;
@@ -38,11 +41,14 @@ use crate::io::Io;
 use crate::lines::{is_stream, name_key};
 use crate::output::{self, Format};
 use crate::progress::Progress;
-use input::{Message, Position, Reader};
+use elements::{Elements, Surplus};
+use futures::future::BoxFuture;
+use input::{Message, Pass, Position, Reader};
 use options::InputOptions;
 use resume::{Digest, SavedProgress};
 use std::collections::VecDeque;
-use std::io::{Read, Write};
+use std::fs::File;
+use std::io::{Read, Seek, Write};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -58,8 +64,6 @@ pub use options::LoadFormat;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between two updates of the resume file.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of parsed records that wait for the writer.
-const READ_AHEAD: usize = 64;
 /// How far `--rate` may fall behind and catch up. Longer than the timer's ticks.
 const RATE_SLACK: Duration = Duration::from_millis(10);
 /// The lowest `--rate`: about one record a day.
@@ -67,6 +71,9 @@ const RATE_MIN: f64 = 0.00001;
 const RESUME_SUFFIX: &str = ".tombolo-load";
 
 /// Writes the records of a JSON, CSV or TSV file, or another database's export
+///
+/// A file is checked as a whole before anything is written. At a line that would be lost or changed, the load stops,
+/// and names the option that accepts it.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -85,9 +92,12 @@ pub struct Load {
     /// File for the progress [default: FILE.tombolo-load]; implies --resume
     #[arg(long, value_name = "FILE")]
     pub resume_file: Option<PathBuf>,
-    /// Delete each set or map that the file names before loading it, so that it has only the file's elements
+    /// Sets and maps: afterwards, remove the elements that the file lacks from the keys that it names
     #[arg(long)]
     pub replace: bool,
+    /// Sets and maps: keep the elements that the file lacks
+    #[arg(long, conflicts_with = "replace")]
+    pub merge: bool,
     /// Maximum number of records per second
     #[arg(long, value_name = "N")]
     pub rate: Option<f64>,
@@ -103,49 +113,31 @@ pub struct Load {
 pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
     let resume_path = args.resume_path()?;
     let pace = Pace::new(args.rate)?;
-    let Input { name, bytes, total } = args.open(io)?;
+    let (name, input) = args.open(io)?;
     let (_client, keys) = args.connection.connect(io, Some(TIMEOUT)).await?;
     let resuming = args.resume || args.resume_file.is_some();
     let saved = match &resume_path {
         Some(path) if resuming => SavedProgress::read(path, keys.name())?,
         Some(_) | None => None,
     };
-    let skipped = saved.unwrap_or_else(|| SavedProgress {
-        namespace: keys.name().into(),
-        replaced: args.replace,
-        ..Default::default()
-    });
-    if skipped.replaced != args.replace {
-        let with = if skipped.replaced { "with" } else { "without" };
-        return Err(Failure::Usage(format!(
-            "cannot resume: the first records were loaded {with} --replace; continue {with} it, or load all records again"
-        )));
-    }
-    if skipped.records > 0 && skipped.digest.is_none() {
-        let text = "an earlier version saved the progress, so a changed input cannot be noticed";
-        writeln!(io.err, "warning: {text}")?;
-    }
-
+    let skipped = saved
+        .unwrap_or_else(|| SavedProgress { namespace: keys.name().into(), ..Default::default() });
     let rule = if args.replace { decode_rule(keys.rule().await?) } else { rule_of(&keys).await };
     let has_elements = matches!(rule, Some(Rule::Set | Rule::Map));
-    if has_elements && !args.replace && skipped.records == 0 && has_keys(&keys).await {
-        let text = "the namespace is not empty, and its sets or maps keep the elements that the file lacks; \
-                    --replace removes them";
-        writeln!(io.err, "warning: {text}")?;
-    }
-
-    let (sender, messages) = mpsc::channel(READ_AHEAD);
     let reader = Reader {
         file: args.file.clone(),
         name: name.clone(),
         options: args.input.clone(),
         rule,
-        replaces: args.replace && has_elements,
+        collects_elements: has_elements && !args.merge && may_have_keys(&keys).await,
         loaded: skipped.clone(),
-        sender,
     };
-    // The thread ends when the channel closes.
-    let _reader = tokio::task::spawn_blocking(move || reader.run(bytes));
+    let mut interrupt = std::mem::replace(&mut io.interrupt, Box::pin(std::future::pending()));
+    let Prepared { messages, total, elements } = tokio::select! {
+        biased;
+        () = &mut interrupt => return Err(Failure::Interrupted("; no record was written".into())),
+        prepared = prepare(input, &reader, args.replace, &keys, io) => prepared?,
+    };
     let mut loader = Loader {
         writer: keys.bulk_writer().skip_expired().oversized(),
         messages,
@@ -153,7 +145,6 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
         in_flight_max: args.concurrency.map_or(usize::MAX, NonZeroUsize::get),
         unacknowledged: VecDeque::new(),
         acknowledged: 0,
-        records: 0,
         digest: None,
         skipped,
         failed: None,
@@ -162,7 +153,13 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
         save_to: resume_path.clone().filter(|_| resuming),
         saved_at: Instant::now(),
     };
-    let result = loader.run(io).await;
+    let mut result = loader.run(&mut interrupt, io).await;
+    if let Some(elements) = elements.as_ref().filter(|_| result.is_ok()) {
+        result = tokio::select! {
+            () = interrupt => Err(Failure::Interrupted(String::new())),
+            removed = elements.remove(&keys, Surplus::All) => removed,
+        };
+    }
     let mut summary = loader.progress.finish();
     let expired = loader.writer.expired();
     summary.leave_out(expired);
@@ -177,11 +174,8 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
             return Err(failure);
         }
         writeln!(io.err, "{}", summary.line())?;
-        if args.replace && has_elements {
-            writeln!(
-                io.err,
-                "warning: keys of the file may be empty or incomplete until the load has finished"
-            )?;
+        if elements.is_some() {
+            writeln!(io.err, "sets and maps may still have the elements that the input lacks")?;
         }
         return Err(args.report_stop(failure, &loader.loaded(), resume_path.as_deref(), io));
     }
@@ -208,30 +202,91 @@ fn decode_rule(rule: tombolo_client::proto::Rule) -> Option<Rule> {
     Rule::from_byte(u8::try_from(i32::from(rule)).ok()?)
 }
 
-/// False if the user may not read.
-async fn has_keys(keys: &Keyspace) -> bool {
-    keys.scan().keys_only().limit(1).collect().await.is_ok_and(|first| !first.is_empty())
+/// True if the region does not tell.
+async fn may_have_keys(keys: &Keyspace) -> bool {
+    !keys.scan().keys_only().limit(1).collect().await.is_ok_and(|first| first.is_empty())
 }
 
-struct Input {
-    /// The name in messages.
-    name: String,
-    bytes: Box<dyn Read + Send>,
-    /// The size, if it is known.
+enum Input {
+    File(File),
+    /// It can be read only once.
+    Stream(Box<dyn Read + Send>),
+}
+
+/// A load that is ready to write.
+struct Prepared {
+    messages: mpsc::Receiver<Message>,
+    /// The size of the input, if it is known.
     total: Option<u64>,
+    /// The elements of the input, if others have to be removed afterwards.
+    elements: Option<Box<Elements>>,
+}
+
+/// Checks all that can be checked before the first record is written.
+async fn prepare(
+    input: Input,
+    reader: &Reader,
+    replaces: bool,
+    keys: &Keyspace,
+    io: &mut Io,
+) -> Result<Prepared, Failure> {
+    let mut file = match input {
+        Input::File(file) => file,
+        Input::Stream(stream) if reader.collects_elements => copy_to_file(stream).await?,
+        Input::Stream(stream) => {
+            let messages = reader.spawn(Pass::Stream, stream);
+            return Ok(Prepared { messages, total: None, elements: None });
+        }
+    };
+    let mut checked = reader.spawn(Pass::Check, Box::new(file.try_clone()?));
+    let elements = loop {
+        match checked.recv().await {
+            Some(Message::Note(text)) => writeln!(io.err, "{text}")?,
+            Some(Message::Checked(elements)) => break elements,
+            Some(Message::Failed(failure)) => {
+                writeln!(io.err, "nothing was written")?;
+                return Err(failure);
+            }
+            Some(Message::Write(..) | Message::Filler) | None => {
+                return Err(Failure::Other("the check of the input has not finished".into()));
+            }
+        }
+    };
+    match &elements {
+        Some(elements) if replaces => elements.remove(keys, Surplus::OtherTypes).await?,
+        Some(elements) => elements.refuse_surplus(keys).await?,
+        None => {}
+    }
+    file.rewind()?;
+    let total = Some(file.metadata()?.len());
+    let messages = reader.spawn(Pass::Write, Box::new(file));
+    Ok(Prepared { messages, total, elements: elements.filter(|_| replaces) })
+}
+
+/// The file has no name, and only this process can read it.
+async fn copy_to_file(mut stream: Box<dyn Read + Send>) -> Result<File, Failure> {
+    let copy = move || {
+        let mut file = tempfile::tempfile()?;
+        std::io::copy(&mut stream, &mut file)?;
+        file.rewind().map(|()| file)
+    };
+    let copied = tokio::task::spawn_blocking(copy).await.map_err(std::io::Error::other)?;
+    copied
+        .map_err(|error| Failure::Other(format!("copying the input to a temporary file: {error}")))
 }
 
 impl Load {
-    fn open(&self, io: &mut Io) -> Result<Input, Failure> {
+    /// Also returns the name of the input in messages.
+    fn open(&self, io: &mut Io) -> Result<(String, Input), Failure> {
         if self.file.as_os_str() == "-" {
-            let bytes = std::mem::replace(&mut io.input, Box::new(std::io::empty()));
-            return Ok(Input { name: "standard input".into(), bytes, total: None });
+            let stream = std::mem::replace(&mut io.input, Box::new(std::io::empty()));
+            return Ok(("standard input".into(), Input::Stream(stream)));
         }
         let name = show(&self.file);
-        let file = std::fs::File::open(&self.file)
-            .map_err(|error| Failure::Other(format!("{name}: {error}")))?;
-        let total = file.metadata().ok().filter(|it| it.is_file()).map(|it| it.len());
-        Ok(Input { name, bytes: Box::new(file), total })
+        let file =
+            File::open(&self.file).map_err(|error| Failure::Other(format!("{name}: {error}")))?;
+        let is_file = file.metadata()?.is_file();
+        Ok((name, if is_file { Input::File(file) } else { Input::Stream(Box::new(file)) }))
     }
 
     /// The resume file; `None` for a stream without `--resume-file`.
@@ -343,10 +398,8 @@ struct Loader {
     in_flight_max: usize,
     /// The writes from the first unacknowledged one on. Bounded by the writer.
     unacknowledged: VecDeque<Position>,
-    /// The number of writes before them, in this run.
+    /// The number of records before them, in this run.
     acknowledged: u64,
-    /// The number of records among those writes.
-    records: u64,
     /// The digest up to the last of those.
     digest: Option<Digest>,
     /// The leading records that an earlier run has loaded.
@@ -362,12 +415,15 @@ struct Loader {
 impl Loader {
     /// Loads until the input ends, a record fails, or the user interrupts, then finishes the
     /// records that the writer has accepted.
-    async fn run(&mut self, io: &mut Io) -> Result<(), Failure> {
-        let mut interrupt = std::mem::replace(&mut io.interrupt, Box::pin(std::future::pending()));
+    async fn run(
+        &mut self,
+        interrupt: &mut BoxFuture<'static, ()>,
+        io: &mut Io,
+    ) -> Result<(), Failure> {
         let stopped = loop {
             let loaded = tokio::select! {
                 biased;
-                () = &mut interrupt => break Err(Failure::Interrupted(String::new())),
+                () = &mut *interrupt => break Err(Failure::Interrupted(String::new())),
                 loaded = self.load_next(io) => loaded,
             };
             self.count_acknowledged(io)?;
@@ -412,6 +468,7 @@ impl Loader {
                 self.progress.note(&text, io)?;
                 return Ok(true);
             }
+            Some(Message::Filler | Message::Checked(_)) => return Ok(true),
             Some(Message::Failed(failure)) => return Err(failure),
             None => return Ok(false),
         };
@@ -448,9 +505,9 @@ impl Loader {
 
     /// The leading records that are loaded, earlier runs included.
     fn loaded(&self) -> SavedProgress {
-        let SavedProgress { records, namespace, digest, replaced } = self.skipped.clone();
-        let digest = self.digest.map(Digest::text).or(digest);
-        SavedProgress { records: records + self.records, namespace, digest, replaced }
+        let SavedProgress { records, namespace, digest } = self.skipped.clone();
+        let digest = self.digest.map_or(digest, Digest::text);
+        SavedProgress { records: records + self.acknowledged, namespace, digest }
     }
 
     /// Updates the progress and the resume file.
@@ -459,13 +516,11 @@ impl Loader {
             && let Some(Position { offset, bytes, digest, .. }) = self.unacknowledged.pop_front()
         {
             self.acknowledged += 1;
-            if digest.is_some() {
-                (self.records, self.digest) = (self.records + 1, digest);
-                self.progress.add(bytes as u64, offset, io)?;
-            }
+            self.digest = Some(digest);
+            self.progress.add(bytes as u64, offset, io)?;
         }
         if let Some(path) = &self.save_to
-            && self.records > 0
+            && self.acknowledged > 0
             && self.saved_at.elapsed() >= SAVE_INTERVAL
         {
             self.saved_at = Instant::now();

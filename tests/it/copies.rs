@@ -106,7 +106,10 @@ async fn the_copy_restores_the_data_when_the_only_other_region_is_lost() {
         assert_eq!(part.lines().collect::<Vec<_>>(), expected.collect::<Vec<_>>());
         let file = file(namespace);
         let half = before.len() / 2;
-        std::fs::write(&file, &before[..half]).unwrap();
+        let directory = copy.canonicalize().unwrap();
+        let origin = format!("namespace {namespace}, --format jsonl --data-dir {directory:?}");
+        std::fs::write(format!("{}.tombolo-args", file.display()), origin).unwrap();
+        std::fs::write(format!("{}.tombolo-dump", file.display()), &before[..half]).unwrap();
         stdout(&format!("{from_copy} -n {namespace} {} --resume", file.display())).await;
         assert_eq!(std::fs::read_to_string(&file).unwrap(), *before);
     }

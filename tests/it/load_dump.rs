@@ -1,5 +1,6 @@
 //! `dump` and `load` as a pair: every rule, deadlines, siblings, and data directories.
 
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -22,6 +23,18 @@ async fn contents(client: &Client, namespace: &str) -> Vec<(Bytes, Vec<Content>)
         all.push((entry.key, values.collect()));
     }
     all
+}
+
+/// Leaves the files of a dump that was interrupted after `content`.
+async fn leave_unfinished(client: &Client, namespace: &str, file: &Path, content: &[u8]) {
+    let cluster = client.cluster().await.expect("a cluster");
+    let format = file.extension().expect("a format").display();
+    let origin = format!(
+        "namespace {namespace} of region us ({:x}) in cluster {}, --format {format}",
+        cluster.founding_id, cluster.cluster_id
+    );
+    std::fs::write(format!("{}.tombolo-args", file.display()), origin).expect("written");
+    std::fs::write(format!("{}.tombolo-dump", file.display()), content).expect("written");
 }
 
 fn at(path: &[&str]) -> Operations {
@@ -79,15 +92,13 @@ async fn a_namespace_of_each_rule_survives_dump_and_load() {
             us.admin().create_namespace(&copy, rule).await.unwrap();
             run(format!("dump {file} --siblings -n {name}")).await;
             // The second load adds nothing.
-            for is_second in [false, true] {
+            for _ in 0..2 {
                 let err = run(format!("load {file} -n {copy}")).await;
-                let merges = is_second && ["set", "map"].contains(&name);
-                assert_eq!(err.matches("warning").count(), usize::from(merges), "{err}");
-                assert_eq!(err.contains("--replace"), merges, "{err}");
+                assert!(!err.contains("warning"), "{err}");
                 assert!(contents(&us, &copy).await == original, "{copy} differs");
             }
             let whole = read(&file);
-            std::fs::write(dir.join(&file), &whole[..whole.len() * 4 / 5]).unwrap();
+            leave_unfinished(&us, &copy, &dir.join(&file), &whole[..whole.len() * 4 / 5]).await;
             run(format!("dump {file} --siblings --resume -n {copy}")).await;
             assert!(read(&file) == whole, "{file} differs after --resume");
         }
@@ -95,8 +106,13 @@ async fn a_namespace_of_each_rule_survives_dump_and_load() {
     // Readers cannot tell the types of these fields; writers can.
     let extremes = at(&["best"]).maximum("6").field(["worst"]).minimum("4");
     us.namespace("map-csv").mutate("ada", extremes).await.unwrap();
-    let err = run("dump newest.tsv -n siblings".to_owned()).await;
-    assert!(err.contains("1 key has concurrent") && err.contains("1 value expires"), "{err}");
+    let tsv = async |options| {
+        tombolo(&format!("dump file.tsv -n siblings {options}")).at(&address).dir(dir).await
+    };
+    tsv("--no-expiries").await.fails(2, "--newest");
+    tsv("--newest").await.fails(2, "--no-expiries");
+    tsv("--newest --no-expiries").await.succeeds();
+    assert_eq!(read("file.tsv"), b"both\tthird\none\t1\n");
 
     cluster.node("us").stop().await;
     let data = cluster.node("us").config.data_dir.display().to_string();
@@ -146,7 +162,7 @@ async fn records_expire_and_follow_the_rule_of_their_namespace() {
     for (name, rule) in [("hits", Rule::Counter), ("tags", Rule::Set), ("maps", Rule::Map)] {
         us.admin().create_namespace(name, rule).await.unwrap();
     }
-    run("load -n hits", "key,value\na,1\na,2\na,3\na,-4\n").await.succeeds();
+    run("load -n hits --allow repeated-keys", "key,value\na,1\na,2\na,3\na,-4\n").await.succeeds();
     assert_eq!(us.namespace("hits").get("a").await.unwrap().counter(), -4);
     let long = format!("a\tx\na\ty\na\t{}\na\tz\n", "m".repeat(5000));
     for (line, text, cause) in [
@@ -214,23 +230,74 @@ async fn a_value_above_the_default_limit_loads_with_every_byte_escaped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_load_replaces_each_set_once_or_warns_that_members_remain() {
-    let (cluster, dir) = (Cluster::start(&[("us", 1)], 1).await, TempDir::new().unwrap());
-    cluster.client("us").await.admin().create_namespace("roles", Rule::Set).await.unwrap();
+async fn a_dump_is_not_continued_from_another_cluster() {
+    let first = Cluster::start(&[("us", 1)], 1).await;
+    let second = Cluster::start(&[("us", 1)], 1).await;
+    let dir = TempDir::new().unwrap();
+    let begun = b"{\"key\":\"a\",\"value\":\"1\"}\n";
+    leave_unfinished(&first.client("us").await, "default", &dir.path().join("f.jsonl"), begun)
+        .await;
+    let resume = "dump f.jsonl --resume";
+    second.command("us", resume).dir(dir.path()).await.refuses("it was begun with");
+    first.command("us", resume).dir(dir.path()).await.succeeds();
+    assert_eq!(std::fs::read(dir.path().join("f.jsonl")).unwrap(), begun);
+    first.stop().await;
+    second.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_load_keeps_or_removes_other_members_only_on_request() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let dir = TempDir::new().unwrap();
+    let us = cluster.client("us").await;
+    us.admin().create_namespace("roles", Rule::Set).await.unwrap();
     let load = async |options: &str, text: &str| {
         std::fs::write(dir.path().join("file"), text).unwrap();
         cluster.command("us", &format!("load -n roles file {options}")).dir(dir.path()).await
     };
-    assert!(!load("", "ada\tbad\neve\tgood\n").await.reports().contains("warning"));
-    assert!(load("", "bob\tbad\n").await.reports().contains("--replace removes them"));
-    let first = "ada\tgood\nbob\tgood\n";
-    let stopped = load("--replace", &format!("{first}broken\n"))
+    let roles = us.namespace("roles");
+    let members = async |key: &str| roles.get(key).await.unwrap().elements().to_vec();
+    // The comparison skips the many members of `bob`.
+    let many: String = (0..1500).map(|number| format!("bob\t{number}\n")).collect();
+    load("", &format!("ada\told\n{many}eve\told\n")).await.succeeds();
+    load("", "ada\told\ncy\tnew\n").await.succeeds();
+    load("", "ada\told\neve\tnew\n")
         .await
-        .refuses("the first 2 records are loaded");
-    assert!(stopped.contains("empty or incomplete"), "{stopped}");
-    load("--resume", first).await.refuses("loaded with --replace");
-    load("--replace --resume", &format!("{first}ada\tgood too\n")).await.succeeds();
-    let dumped = cluster.command("us", "dump -n roles").await.succeeds();
-    assert!(dumped.matches("good").count() == 4 && !dumped.contains("bad"), "{dumped}");
+        .fails(4, "key \"eve\" has elements that the input lacks");
+    assert_eq!(members("eve").await, ["old"]);
+
+    // Only the region knows that this member is too long.
+    let rejected = format!("ada\t{}\n", "m".repeat(5000));
+    load("--replace", &rejected).await.refuses("may still have the elements");
+    assert_eq!(members("ada").await, ["old"]);
+
+    load("--merge", "eve\tnew\n").await.succeeds();
+    assert_eq!(members("eve").await, ["new", "old"]);
+    load("--replace", "eve\tnew\nada\tnew\n").await.succeeds();
+    for key in ["ada", "cy", "eve"] {
+        assert_eq!(members(key).await, ["new"], "{key}");
+    }
+    assert!(!members("bob").await.is_empty());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_replaces_maps_whose_fields_have_other_types() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let us = cluster.client("us").await;
+    let wanted = at(&["a"]).assign("1").field(["b", "in"]).add(2).field(["c"]).insert("x");
+    let present = at(&["a", "in"]).insert("1").field(["b"]).enable().field(["c"]).insert("y");
+    for (name, operations) in [("wanted", wanted), ("present", present.field(["d"]).add(1))] {
+        us.admin().create_namespace(name, Rule::Map).await.unwrap();
+        us.namespace(name).mutate("k", operations).await.unwrap();
+    }
+    let expiring = at(&["c"]).insert("x").ttl(HOUR);
+    us.namespace("present").mutate("k", expiring).await.unwrap();
+    let dump = cluster.command("us", "dump -n wanted").await.succeeds();
+    let expired = r#"{"key":"k","field":["d"],"type":"counter","value":5,"expires":"2001-01-01"}"#;
+    let input = format!("{dump}{expired}");
+    cluster.command("us", "load - -n present").input(&input).await.fails(4, "--replace");
+    cluster.command("us", "load - -n present --replace").input(&input).await.succeeds();
+    assert_eq!(cluster.command("us", "dump -n present").await.succeeds(), dump);
     cluster.stop().await;
 }

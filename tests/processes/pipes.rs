@@ -145,9 +145,9 @@ mod real_time {
         let (stdin, mut input) = pipe().unwrap();
         let mut load = silent(&["load", "-", "--format", "tsv", "-e", &server.endpoint]);
         let mut load = load.stdin(stdin).spawn().unwrap();
-        input.write_all(b"key\tvalue\n").unwrap();
+        input.write_all(b"k1\tvalue\n").unwrap();
         let keys = server.client.namespace("default");
-        let is_loaded = async || keys.get("key").await.unwrap().value().is_some();
+        let is_loaded = async || keys.get("k1").await.unwrap().value().is_some();
         wait_until("the record is loaded", is_loaded).await;
         assert_eq!(exit_code_after(Signal::INT, &mut load).await, INTERRUPTED);
     }

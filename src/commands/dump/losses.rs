@@ -1,5 +1,6 @@
-//! Leaves out what a dump cannot hold, and tells the user about it.
+//! What a dump cannot hold. It stops if an option would help, and otherwise goes on and ends with an error.
 
+use super::Dump;
 use crate::exit::Failure;
 use crate::lines::{LineFormat, Record};
 use crate::stored::{Remark, StoredRecord};
@@ -11,20 +12,25 @@ use tombolo_text::printable;
 pub(super) struct Losses {
     format: LineFormat,
     keeps_siblings: bool,
+    keeps_expiries: bool,
     /// The key, field and type of the last element that was kept.
     last: Option<(Bytes, Vec<String>, Kind)>,
     /// The same, for the last one that was left out.
     last_left_out: Option<(Bytes, Vec<String>, Kind)>,
-    conflicts: u64,
-    deadlines: u64,
-    unknown_types: u64,
+    /// Whether a value is missing or changed.
+    pub(super) is_inexact: bool,
 }
 
 impl Losses {
-    pub(super) const fn new(format: LineFormat, keeps_siblings: bool) -> Self {
-        let (conflicts, deadlines, unknown_types) = (0, 0, 0);
-        let (last, last_left_out) = (None, None);
-        Self { format, keeps_siblings, last, last_left_out, conflicts, deadlines, unknown_types }
+    pub(super) const fn new(format: LineFormat, args: &Dump) -> Self {
+        Self {
+            format,
+            keeps_siblings: !args.newest,
+            keeps_expiries: !args.no_expiries,
+            last: None,
+            last_left_out: None,
+            is_inexact: false,
+        }
     }
 
     /// Returns what is written of a record.
@@ -33,17 +39,17 @@ impl Losses {
         StoredRecord { mut record, remark }: StoredRecord,
         err: &mut dyn Write,
     ) -> Result<Option<Record>, Failure> {
-        if !self.keeps_siblings && !record.siblings.is_empty() {
-            self.conflicts += 1;
+        if !self.keeps_siblings {
             record.siblings.clear();
         }
-        self.deadlines += u64::from(self.format == LineFormat::Tsv && record.expiry.is_some());
-        let Some(kind) = record.kind else { return Ok(Some(record)) };
-        if self.format == LineFormat::Tsv {
-            let text =
-                "the namespace holds typed values, which tsv cannot represent; use jsonl or csv";
-            return Err(Failure::Usage(format!("{}: {text}", place_of(&record))));
+        if !self.keeps_expiries {
+            record.expiry = None;
+            record.siblings.iter_mut().for_each(|(_, expires_at)| *expires_at = None);
         }
+        if self.format == LineFormat::Tsv {
+            check_tsv(&record)?;
+        }
+        let Some(kind) = record.kind else { return Ok(Some(record)) };
         // One region cannot write a field with several types, so `load` would fail. The fields
         // below a field come before its values.
         let element = Some((record.key.clone(), record.field.clone(), kind));
@@ -55,49 +61,39 @@ impl Losses {
                 let (place, kind) = (place_of(&record), kind.name());
                 writeln!(err, "warning: {place} has several types; the {kind} is left out")?;
                 self.last_left_out = element;
+                self.is_inexact = true;
             }
             return Ok(None);
         }
         self.last = element;
-        match remark {
-            Some(Remark::Saturated) => {
-                let place = place_of(&record);
-                writeln!(err, "warning: {place} has a sum beyond 64 bits; wrote the nearest")?;
-            }
-            Some(Remark::UnknownType) => self.unknown_types += 1,
-            None => {}
+        if let Some(remark) = remark {
+            let problem = match remark {
+                Remark::Saturated => "has a sum beyond 64 bits; wrote the nearest",
+                Remark::UnknownType => {
+                    "may be a maximum or minimum, which the server is too old to tell; wrote a register"
+                }
+            };
+            writeln!(err, "warning: {} {problem}", place_of(&record))?;
+            self.is_inexact = true;
         }
         Ok(Some(record))
     }
+}
 
-    /// Whether a value is missing that no option can include.
-    pub(super) const fn has_left_out(&self) -> bool {
-        self.last_left_out.is_some()
-    }
-
-    pub(super) fn report(&self, err: &mut dyn Write) -> std::io::Result<()> {
-        let losses = [
-            (
-                self.conflicts,
-                ["key has", "keys have"],
-                "concurrent values; only the newest of each was written (--siblings writes all)",
-            ),
-            (
-                self.deadlines,
-                ["value expires,", "values expire,"],
-                "which tsv cannot represent; jsonl and csv can",
-            ),
-            (
-                self.unknown_types,
-                ["field was written as a register,", "fields were written as registers,"],
-                "because the server is too old to tell registers from maxima and minima",
-            ),
-        ];
-        let mut losses = losses.into_iter().filter(|(count, ..)| *count > 0);
-        losses.try_for_each(|(count, [one, several], text)| {
-            writeln!(err, "{count} {} {text}", if count == 1 { one } else { several })
-        })
-    }
+fn check_tsv(record: &Record) -> Result<(), Failure> {
+    let (what, otherwise) = if record.kind.is_some() {
+        ("typed values", "")
+    } else if !record.siblings.is_empty() {
+        ("concurrent values", ", or write only the newest with --newest")
+    } else if record.expiry.is_some() {
+        ("an expiry time", ", or leave it out with --no-expiries")
+    } else {
+        return Ok(());
+    };
+    let place = place_of(record);
+    Err(Failure::Usage(format!(
+        "{place} has {what}, which tsv cannot represent; use jsonl or csv{otherwise}"
+    )))
 }
 
 fn place_of(Record { key, field, .. }: &Record) -> String {

@@ -2,7 +2,7 @@
 //!
 //! A dump is written to `FILE.tombolo-dump`, which replaces `FILE` when it is complete and durable.
 //! So a dump that fails leaves the earlier one, and `--resume` continues the unfinished file.
-//! Until then, `FILE.tombolo-args` holds the options that decide its content.
+//! Until then, `FILE.tombolo-args` names its region, and the options that decide its content.
 
 use crate::lines::{Compression, LineFormat, RECORD_BYTES_MAX, Record, is_stream, record_too_long};
 use flate2::write::GzEncoder;
@@ -20,7 +20,6 @@ const TAIL_BYTES: usize = 64 << 10;
 /// What an interrupted dump has written. Reading it changes nothing.
 pub(super) struct Written {
     file: File,
-    pub(super) is_unfinished: bool,
     /// The length of its complete lines.
     length: u64,
     /// The record in the last complete line.
@@ -28,12 +27,9 @@ pub(super) struct Written {
 }
 
 impl Written {
-    /// Reads the unfinished dump, or else the file itself. `None` if neither exists.
+    /// `None` if there is no unfinished dump. Nobody can tell where the file itself came from.
     pub(super) fn read(path: &Path, format: LineFormat) -> io::Result<Option<Self>> {
-        let unfinished = open_existing(&unfinished_path(&resolve(path)?))?;
-        let is_unfinished = unfinished.is_some();
-        let file = if is_unfinished { unfinished } else { open_existing(path)? };
-        let Some(file) = file else { return Ok(None) };
+        let Some(file) = open_existing(&unfinished_path(&resolve(path)?))? else { return Ok(None) };
         let size = file.metadata()?.len();
         let length = line_start(&file, size)?;
         let mismatch = |problem: &str| {
@@ -51,14 +47,11 @@ impl Written {
             let line = read_range(&file, line_start(&file, length - 1)?, length - 1)?;
             last = Some(format.read(&line).map_err(|it| mismatch(&format!("last line: {it}")))?);
         }
-        Ok(Some(Self { file, is_unfinished, length, last }))
+        Ok(Some(Self { file, length, last }))
     }
 
-    /// Refuses an unfinished dump whose records were chosen by other options.
+    /// Refuses an unfinished dump whose records come from another region, or were chosen by other options.
     pub(super) fn check_options(&self, path: &Path, options: &str) -> io::Result<()> {
-        if !self.is_unfinished || self.last.is_none() {
-            return Ok(());
-        }
         let saved = options_path(&resolve(path)?);
         let problem = match read_text(&saved, SMALL_FILE_BYTES_MAX) {
             Ok(text) if text.trim_end() == options => return Ok(()),
@@ -117,14 +110,14 @@ impl Output {
 
     /// Removes an incomplete last line, and continues there.
     pub(super) fn resume(path: &Path, written: Written, options: &str) -> io::Result<Self> {
-        let Written { mut file, is_unfinished, length, last } = written;
+        let Written { mut file, length, last } = written;
         file.set_len(length)?;
         file.seek(SeekFrom::End(0))?;
         let path = resolve(path)?;
-        if is_unfinished && last.is_none() {
+        if last.is_none() {
             save_options(&path, options)?;
         }
-        let rename = is_unfinished.then(|| (unfinished_path(&path), path));
+        let rename = Some((unfinished_path(&path), path));
         Ok(Self { encoder: Encoder::Plain(BufWriter::new(file)), rename, is_empty: length == 0 })
     }
 
@@ -154,9 +147,9 @@ impl Output {
     }
 
     /// Ends a dump that has failed. Returns the unfinished file, if it can be continued.
-    pub(super) fn abandon(self) -> Option<PathBuf> {
+    pub(super) fn abandon(self, can_continue: bool) -> Option<PathBuf> {
         let (unfinished, path) = self.rename?;
-        if matches!(self.encoder, Encoder::Plain(_)) {
+        if can_continue && matches!(self.encoder, Encoder::Plain(_)) {
             return Some(unfinished);
         }
         // The next dump removes it, too.

@@ -10,13 +10,15 @@ use tombolo_client::proto::{DataType, KeyResult, Value, Version, value};
 use tombolo_client::{Dot, Keyspace};
 use tombolo_core::element::Kind;
 
+pub(crate) type Records = BoxStream<'static, Result<StoredRecord, Failure>>;
+
 /// The records with this key prefix, from the key `start` on.
-pub(super) fn read(
+pub(crate) fn read(
     keys: &Keyspace,
     prefix: Bytes,
     start: Bytes,
     consistency: ReadLevel,
-) -> BoxStream<'static, Result<StoredRecord, Failure>> {
+) -> Records {
     let pages =
         keys.scan().prefix(prefix).range(start..).at_level(Some(consistency)).stream_pages();
     let records = |page| records_of(page).map(|all| stream::iter(all.into_iter().map(Ok)));

@@ -3,9 +3,14 @@
 use super::record::{Expiry, Record, parse_expires, parse_kind};
 use crate::output::{show_instant, text_or_base64, unbase64};
 use bytes::Bytes;
+use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
+use std::marker::PhantomData;
 use std::time::SystemTime;
+
+/// Maximum length of `field` and `siblings`. A region accepts no longer ones.
+const LIST_ITEMS_MAX: usize = 256;
 
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields, expecting = "an object with `key` and `value`")]
@@ -14,7 +19,7 @@ pub(crate) struct JsonLine {
     key: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     key_b64: Option<String>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
     field: Vec<String>,
     #[serde(default, rename = "type", skip_serializing_if = "Option::is_none")]
     kind: Option<String>,
@@ -26,7 +31,7 @@ pub(crate) struct JsonLine {
     expires: Option<String>,
     #[serde(default, deserialize_with = "text", skip_serializing)]
     ttl: Option<String>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
     siblings: Vec<JsonSibling>,
 }
 
@@ -87,6 +92,33 @@ impl JsonSibling {
 pub(crate) fn problem_of(error: &serde_json::Error) -> String {
     let position = format!(" at line {} column {}", error.line(), error.column());
     error.to_string().trim_end_matches(&position).to_owned()
+}
+
+/// Reads an array, up to its limit.
+pub(super) fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
+    struct List<T>(PhantomData<T>);
+
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for List<T> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            write!(out, "an array of at most {LIST_ITEMS_MAX} items")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Vec<T>, A::Error> {
+            let items = std::iter::from_fn(|| array.next_element().transpose());
+            let items = items.take(LIST_ITEMS_MAX + 1).collect::<Result<Vec<T>, _>>()?;
+            if LIST_ITEMS_MAX < items.len() {
+                return Err(A::Error::custom(format!(
+                    "a list exceeds the limit of {LIST_ITEMS_MAX} items"
+                )));
+            }
+            Ok(items)
+        }
+    }
+    deserializer.deserialize_seq(List(PhantomData))
 }
 
 /// Reads a string as its content, `null` as nothing, and any other value as its JSON text.

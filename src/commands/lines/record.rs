@@ -1,8 +1,12 @@
 //! What one line of a dump holds.
 
 use bytes::Bytes;
+use std::ops::Range;
 use std::time::{Duration, SystemTime};
 use tombolo_core::element::{self, Kind};
+
+/// The numbers that count as seconds since 1970: the years 2001 to 2286.
+pub(crate) const UNIX_TIMES: Range<f64> = 1e9..1e10;
 
 /// A key with its value, or with one element of its typed value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,7 +23,7 @@ pub(crate) struct Record {
     pub(crate) siblings: Vec<(Bytes, Option<SystemTime>)>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Expiry {
     At(SystemTime),
     After(Duration),
@@ -65,6 +69,9 @@ impl Expiry {
 }
 
 pub(super) fn parse_expires(text: &str) -> Result<SystemTime, String> {
+    if let Some(seconds) = text.trim().parse().ok().filter(|number| UNIX_TIMES.contains(number)) {
+        return Ok(SystemTime::UNIX_EPOCH + Duration::from_secs_f64(seconds));
+    }
     tombolo_text::parse_time(text).map_err(|problem| format!("`expires`: {problem}"))
 }
 
@@ -75,6 +82,11 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     }
     let ttl = match text.parse::<f64>() {
         Ok(seconds) if seconds <= 0.0 => Duration::ZERO,
+        Ok(seconds) if UNIX_TIMES.start <= seconds => {
+            return Err(format!(
+                "{text} looks like a Unix time; call it `expires`, or write {text}s for a duration"
+            ));
+        }
         Ok(_) => tombolo_text::parse_duration(&format!("{text}s"))?,
         Err(_) => tombolo_text::parse_duration(text)?,
     };

@@ -4,12 +4,13 @@
 //! value, and a backslash before each character at which a spreadsheet could begin a formula. So a
 //! row is always one line of UTF-8, and an apostrophe or backslash in another program's file is data.
 
-use super::json::{JsonSibling, problem_of};
+use super::json::{JsonSibling, list, problem_of};
 use super::record::{Expiry, Record, parse_kind};
 use super::{escape, unescape_with};
 use crate::output::show_instant;
 use bytes::Bytes;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// The columns that a record is read from. `dump` writes all but the last.
 pub(crate) const COLUMNS: [&str; 8] =
@@ -55,11 +56,9 @@ pub(crate) fn read(cells: [&str; 8]) -> Result<Record, String> {
         true => unescape_with(cell.as_bytes(), begins_formula),
         false => Ok(Bytes::copy_from_slice(cell.as_bytes())),
     };
-    let list = |cell| given(cell).map_or(Ok(Bytes::from_static(b"[]")), bytes);
-    let invalid = |name, error| format!("`{name}` is not a JSON array: {}", problem_of(&error));
-    let field = serde_json::from_slice(&list(field)?).map_err(|it| invalid("field", it))?;
-    let siblings: Vec<JsonSibling> =
-        serde_json::from_slice(&list(siblings)?).map_err(|it| invalid("siblings", it))?;
+    let array = |cell| given(cell).map_or(Ok(Bytes::from_static(b"[]")), bytes);
+    let field = parse_list("field", &array(field)?)?;
+    let siblings: Vec<JsonSibling> = parse_list("siblings", &array(siblings)?)?;
     Ok(Record {
         key: bytes(key)?,
         value: bytes(value)?,
@@ -68,6 +67,12 @@ pub(crate) fn read(cells: [&str; 8]) -> Result<Record, String> {
         field,
         siblings: siblings.into_iter().map(JsonSibling::into_value).collect::<Result<_, _>>()?,
     })
+}
+
+fn parse_list<T: DeserializeOwned>(name: &str, json: &[u8]) -> Result<Vec<T>, String> {
+    let mut parser = serde_json::Deserializer::from_slice(json);
+    let items = list(&mut parser).and_then(|items| parser.end().map(|()| items));
+    items.map_err(|error| format!("`{name}` is not a valid JSON array: {}", problem_of(&error)))
 }
 
 /// Parses a line that [`write()`] has written.

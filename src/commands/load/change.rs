@@ -20,10 +20,13 @@ pub(super) enum Change {
 }
 
 impl Change {
-    /// Without the `rule`, the server is the first to notice a record that does not fit it.
-    pub(super) fn of(record: Record, rule: Option<Rule>) -> Result<Self, String> {
+    /// `kind` is the result of [`kind_of`].
+    pub(super) fn of(
+        record: Record,
+        kind: Option<Kind>,
+        rule: Option<Rule>,
+    ) -> Result<Self, String> {
         let expires_at = record.expires_at();
-        let kind = kind_of(&record, rule)?;
         let Record { value, expiry, field, mut siblings, .. } = record;
         let Some(kind) = kind else {
             if siblings.is_empty() {
@@ -88,10 +91,11 @@ impl Change {
     }
 }
 
-/// The type of a record's value; `None` for plain bytes.
-fn kind_of(record: &Record, rule: Option<Rule>) -> Result<Option<Kind>, String> {
+/// The type of a record's value; `None` for plain bytes. Without the `rule`, the server is the first to
+/// notice a record that does not fit it.
+pub(super) fn kind_of(record: &Record, rule: Option<Rule>) -> Result<Option<Kind>, String> {
     if rule == Some(Rule::Json) && !record.siblings.is_empty() {
-        return Err("a document has no siblings; dump it without --siblings".to_owned());
+        return Err("a document has no siblings; dump it with --newest".to_owned());
     }
     let needed = match record.kind {
         _ if !record.field.is_empty() => Some(Rule::Map),

@@ -10,7 +10,7 @@ mod mongodb;
 mod tree;
 
 use super::json::{expect, next_token, parse, read_list, skip_value};
-use super::options::{InputOptions, LoadFormat};
+use super::options::{Allow, InputOptions, LoadFormat};
 use super::sink::{Sink, Stop};
 use super::source::Source;
 use crate::lines::Record;
@@ -25,10 +25,12 @@ const SCAN: [&str; 6] =
     ["Items", "Count", "ScannedCount", "ConsumedCapacity", "LastEvaluatedKey", "NextToken"];
 const ALL_DOCS: [&str; 6] = ["rows", "docs", "total_rows", "offset", "update_seq", "new_edits"];
 
-const MORE: &str = "the table had more items than this page of the scan; load the other pages, too";
-const DESIGN: &str = "this design document is left out";
-const ATTACHMENTS: &str = "the export lacks the content of attachments; add attachments=true";
-const FLAGS: &str = "the key's flags are not loaded";
+const MORE: &str =
+    "the table had more items than this last page of the scan; append the other pages";
+const DESIGN: &str = "this is a design document, which has code instead of data";
+const ATTACHMENTS: &str =
+    "the export lacks the content of attachments; request it with attachments=true";
+const FLAGS: &str = "the key has flags, for which there is no place";
 
 /// A key of `consul kv export`, or of Consul's HTTP API.
 #[derive(Deserialize)]
@@ -88,10 +90,13 @@ pub(super) fn read(
         _ => ("JSON objects", &[], 0),
     };
     sink.detected(&format!("{name}{}", items.describe()))?;
+    // The line in which the latest page of a scan says that another one follows.
+    let mut continued_at = None;
     while let Some(byte) = next_token(source)? {
         if byte == b'[' {
             read_list(source, *b"[]", |source| read_item(source, &items, sink))?;
         } else if byte == b'{' && begins_reply(source, members)? {
+            continued_at = None;
             read_list(source, *b"{}", |source| {
                 let name: String = parse(source)?;
                 expect(source, b':')?;
@@ -99,7 +104,7 @@ pub(super) fn read(
                     return read_list(source, *b"[]", |source| read_item(source, &items, sink));
                 }
                 if SCAN[4..].contains(&name.as_str()) && next_token(source)? != Some(b'n') {
-                    sink.warn(source.line, MORE)?;
+                    continued_at = Some(source.line);
                 }
                 skip_value(source)
             })?;
@@ -107,7 +112,10 @@ pub(super) fn read(
             read_item(source, &items, sink)?;
         }
     }
-    Ok(())
+    if let Some(line) = continued_at {
+        options.doubt(Allow::Incomplete, MORE).map_err(|stop| stop.at(line))?;
+    }
+    items.finish()
 }
 
 /// An item may have an attribute of the same name, but that is an object.
@@ -132,13 +140,12 @@ fn read_item(source: &mut Source, items: &Items<'_>, sink: &mut dyn Sink) -> Res
     let format = items.options.format;
     if format == LoadFormat::Consul {
         let ConsulKey { key, value, flags } = parse(source)?;
+        let with_key = |stop: Stop| stop.with_key(key.as_bytes());
         if flags != 0 {
-            sink.warn(source.record_line, FLAGS)?;
+            items.options.doubt(Allow::LostFlags, FLAGS).map_err(with_key)?;
         }
-        let value = unbase64(&value.unwrap_or_default()).map_err(|error| {
-            Stop::from(format!("`value` is not base64: {error}"))
-                .with_key(|| Some(key.clone().into_bytes()))
-        })?;
+        let value = unbase64(&value.unwrap_or_default())
+            .map_err(|error| with_key(format!("`value` is not base64: {error}").into()))?;
         return sink.record(source.record_line, Record::new(key.into(), value));
     }
     let (raw, line) = (parse::<Box<RawValue>>(source)?, source.record_line);
@@ -146,7 +153,7 @@ fn read_item(source: &mut Source, items: &Items<'_>, sink: &mut dyn Sink) -> Res
     let item = match format {
         LoadFormat::Dynamodb => dynamodb::item(item)?,
         LoadFormat::Mongodb => mongodb::plain(item),
-        LoadFormat::Couchdb => match document(item, line, sink)? {
+        LoadFormat::Couchdb => match document(item, items.options)? {
             Some(document) => document,
             None => return Ok(()),
         },
@@ -156,7 +163,7 @@ fn read_item(source: &mut Source, items: &Items<'_>, sink: &mut dyn Sink) -> Res
 }
 
 /// The document in a row of CouchDB, without its revision. `None` if it is deleted, or no data.
-fn document(mut row: Json, line: u64, sink: &mut dyn Sink) -> Result<Option<Json>, Stop> {
+fn document(mut row: Json, options: &InputOptions) -> Result<Option<Json>, Stop> {
     let mut document = match row.get("_id") {
         Some(_) => row,
         None => row.remove("doc").ok_or_else(|| {
@@ -167,12 +174,12 @@ fn document(mut row: Json, line: u64, sink: &mut dyn Sink) -> Result<Option<Json
         return Ok(None);
     }
     if matches!(document.get("_id"), Some(Json::Text(id)) if id.starts_with("_design/")) {
-        return sink.warn(line, DESIGN).map(|()| None);
+        return options.doubt(Allow::LostDesigns, DESIGN).map(|()| None);
     }
     if let Some(Json::Object(all)) = document.get("_attachments")
         && all.iter().any(|(_, attachment)| attachment.get("stub").is_some())
     {
-        sink.warn(line, ATTACHMENTS)?;
+        options.doubt(Allow::LostAttachments, ATTACHMENTS)?;
     }
     for name in ["_rev", "_revisions"] {
         document.remove(name);

@@ -1,45 +1,47 @@
 //! Reads the input of a load, on its own thread because file access blocks: chooses the format,
 //! skips what an earlier run has loaded, and passes the records on.
 
-use super::change::Change;
-use super::layout::{Layout, Sample};
-use super::options::{InputOptions, LoadFormat};
+use super::change::{Change, kind_of};
+use super::elements::Elements;
+use super::layout::Layout;
+use super::options::{Allow, InputOptions, LoadFormat};
+use super::repeats::Repeats;
 use super::resume::{Digest, SavedProgress};
 use super::sink::{Sink, Stop};
 use super::source::Source;
-use super::{export, json, key, table, tsv};
+use super::{export, json, table, tsv};
 use crate::exit::Failure;
-use crate::lines::{FileType, LineFormat, Record};
+use crate::lines::{FileType, LineFormat, Record, is_tsv_header};
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::mpsc;
-use tombolo_client::Operations;
-use tombolo_core::Rule;
+use tombolo_core::{Rule, element::Kind, key::check_key};
 use tombolo_text::printable;
 
-const TSV_AS_CSV: &str = "no column is called `key`, so this line is loaded as a record; if it is a header, use --key-column";
 const NO_ITEMS: &str = "--key-field and the options for expiries are for JSON and for --format cqlsh; \
                         in other CSV, use --key-column";
 pub(super) const ION: &str =
     "this is Amazon Ion; export the table as DynamoDB JSON, and use --format dynamodb";
-const REPEATED_KEY: &str =
-    "an earlier row has the same key, and its value is replaced; is the key the right one?";
 const HAS_NUL: &str = "the first line contains a NUL byte, so the file is probably UTF-16 without a \
                        byte order mark; convert it, as with `iconv -f utf-16le -t utf-8`, or load \
                        its bytes as they are with --format tsv";
 
-/// A repeated key is noticed among at least so many recent keys. They fill a table of 2^20 hashes.
-const SEEN_KEYS: usize = 900_000;
+/// Maximum number of messages that wait for the writer. A record takes one more for each MiB.
+const READ_AHEAD: usize = 64;
+/// A check reports its progress after so many records.
+const CHECKED_INTERVAL: u64 = 2_000_000;
 
 pub(super) enum Message {
     /// A line for standard error.
     Note(String),
     Write(Position, Change),
+    /// Takes room in the channel after a large record.
+    Filler,
+    /// The last message of a check that has found no problem.
+    Checked(Option<Box<Elements>>),
     Failed(Failure),
 }
 
@@ -52,21 +54,32 @@ pub(super) struct Position {
     pub(super) offset: u64,
     /// The size of key and value.
     pub(super) bytes: usize,
-    /// Of all records up to this one. `None` for the deletion that precedes the first record of a key.
-    pub(super) digest: Option<Digest>,
+    /// Of all records up to this one.
+    pub(super) digest: Digest,
 }
 
+/// Why the input is read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pass {
+    /// To find its problems before anything is written.
+    Check,
+    /// To write it after a check.
+    Write,
+    /// For both, because it can be read only once.
+    Stream,
+}
+
+#[derive(Clone)]
 pub(super) struct Reader {
     pub(super) file: PathBuf,
     /// The name of the input in messages.
     pub(super) name: String,
     pub(super) options: InputOptions,
     pub(super) rule: Option<Rule>,
-    /// Whether each key is deleted before its first record.
-    pub(super) replaces: bool,
+    /// Whether a check collects the elements of sets and maps.
+    pub(super) collects_elements: bool,
     /// The leading records to skip.
     pub(super) loaded: SavedProgress,
-    pub(super) sender: mpsc::Sender<Message>,
 }
 
 enum Format {
@@ -75,44 +88,65 @@ enum Format {
     Items,
     Cqlsh,
     Tsv,
-    /// `None` for an empty file.
-    Table(Option<Box<Layout>>),
+    Table,
 }
 
 impl Reader {
-    /// Sends the records until the input ends, a record is malformed, or the channel closes.
-    pub(super) fn run(&self, input: Box<dyn Read + Send>) {
-        let offset = Arc::new(AtomicU64::new(0));
-        let (result, line) = match Source::open(Counted { input, offset: offset.clone() }) {
-            Ok((mut source, layers)) => {
-                let mut sink = Sender {
-                    reader: self,
-                    layers,
-                    offset,
-                    warnings: BTreeMap::new(),
-                    records: 0,
-                    replaced: BTreeSet::new(),
-                    seen: [(); 2].map(|()| HashSet::new()),
-                    digest: Digest::default(),
-                };
-                let result = self.read(&mut source, &mut sink);
-                (sink.report_repeated_warnings().and(result), source.record_line)
-            }
-            Err(error) => (Err(Stop::Input(error.to_string())), 1),
-        };
+    /// Sends messages until the input ends, a record has a problem, or the receiver is dropped.
+    pub(super) fn spawn(&self, pass: Pass, input: Box<dyn Read + Send>) -> mpsc::Receiver<Message> {
+        let (sender, messages) = mpsc::channel(READ_AHEAD);
+        let reader = self.clone();
+        tokio::task::spawn_blocking(move || {
+            let last = reader
+                .run(pass, input, &sender)
+                .unwrap_or_else(|failure| Some(Message::Failed(failure)));
+            // Nobody may wait for it.
+            last.and_then(|message| sender.blocking_send(message).ok());
+        });
+        messages
+    }
+
+    /// Returns the last message.
+    fn run(
+        &self,
+        pass: Pass,
+        input: Box<dyn Read + Send>,
+        sender: &mpsc::Sender<Message>,
+    ) -> Result<Option<Message>, Failure> {
         let name = &self.name;
-        let failure = match result {
-            Ok(()) | Err(Stop::Closed) => return,
-            Err(Stop::Record(it)) => Failure::Other(format!("{name}:{line}: {}", printable(&it))),
-            Err(Stop::Input(it)) => Failure::Other(format!("{name}: {}", printable(&it))),
-            Err(Stop::Usage(it)) => Failure::Usage(format!("{name}: {}", printable(&it))),
+        let of_input = |problem: &str| format!("{name}: {}", printable(problem));
+        let of_line = |line, problem: &str| format!("{name}:{line}: {}", printable(problem));
+        let offset = Arc::new(AtomicU64::new(0));
+        let (mut source, layers) = Source::open(Counted { input, offset: offset.clone() })
+            .map_err(|error| Failure::Other(of_input(&error.to_string())))?;
+        let finds_repeats = pass != Pass::Write && !self.options.allows(Allow::RepeatedKeys);
+        let mut sink = Sender {
+            reader: self,
+            pass,
+            sender,
+            layers,
+            offset,
+            records: 0,
+            digest: Digest::default(),
+            repeats: finds_repeats.then(Repeats::default),
+            elements: (pass == Pass::Check && self.collects_elements).then(Box::default),
         };
-        self.sender.blocking_send(Message::Failed(failure)).ok();
+        match self.read(&mut source, &mut sink) {
+            Ok(()) => Ok((pass == Pass::Check).then_some(Message::Checked(sink.elements))),
+            Err(Stop::Closed) => Ok(None),
+            Err(Stop::Record(problem)) => {
+                Err(Failure::Other(of_line(source.record_line, &problem)))
+            }
+            Err(Stop::Line(line, problem)) => Err(Failure::Other(of_line(line, &problem))),
+            Err(Stop::Input(problem)) => Err(Failure::Other(of_input(&problem))),
+            Err(Stop::Usage(problem)) => Err(Failure::Usage(of_input(&problem))),
+        }
     }
 
     fn read(&self, source: &mut Source, sink: &mut Sender<'_>) -> Result<(), Stop> {
         let options = &self.options;
-        match self.detect(source, sink)? {
+        source.skip_lines(options.skip_lines.unwrap_or(0))?;
+        match self.detect(source)? {
             Format::Json | Format::Tsv if options.require_csv() => {
                 let text = "--key-column, --value-column, --whole-row, --delimiter and --quotes are \
                             for CSV; in JSON, name the key with --key-field";
@@ -120,69 +154,54 @@ impl Reader {
             }
             Format::Items => export::read(source, options, sink)?,
             Format::Cqlsh => export::cqlsh::read(source, options, sink)?,
-            Format::Json => json::read(source, sink)?,
-            Format::Tsv => tsv::read(source, options, sink)
-                .map_err(|stop| stop.with_key(|| key::of_tsv(&source.record)))?,
-            Format::Table(Some(layout)) => {
-                table::read(source, &layout, options, sink).map_err(|stop| {
-                    stop.with_key(|| {
-                        key::of_row(&source.text_from_record(), layout.dialect, layout.key)
-                    })
-                })?
+            Format::Json => json::read(source, options, sink)?,
+            Format::Tsv => tsv::read(source, options, sink)?,
+            Format::Table => {
+                if let Some(layout) = Layout::detect(source, options)? {
+                    table::read(source, &layout, options, sink)?;
+                }
             }
-            Format::Table(None) => {}
         }
         if sink.records < self.loaded.records { Err(self.changed()) } else { Ok(()) }
     }
 
-    /// The content overrules the name, because earlier releases dumped JSON lines under any name.
-    fn detect(&self, source: &mut Source, sink: &mut dyn Sink) -> Result<Format, Stop> {
-        let (options, line) = (&self.options, source.first_line()?);
-        let (named, has_tab) = (FileType::of(&self.file).format, line.contains(&b'\t'));
-        let is_csv = match options.format {
+    /// Decides by the options, the name and the first line. JSON is recognized under any name.
+    fn detect(&self, source: &mut Source) -> Result<Format, Stop> {
+        let options = &self.options;
+        let line = source.first_line()?;
+        let named = FileType::of(&self.file).format;
+        let has_tab = line.contains(&b'\t');
+        let is_header = is_tsv_header(&line) && !(options.header || options.no_header);
+        Ok(match options.format {
             LoadFormat::Dynamodb
             | LoadFormat::Mongodb
             | LoadFormat::Consul
-            | LoadFormat::Couchdb => {
-                return Ok(Format::Items);
-            }
-            LoadFormat::Cqlsh => return Ok(Format::Cqlsh),
-            LoadFormat::Jsonl if options.require_items() => return Ok(Format::Items),
+            | LoadFormat::Couchdb => Format::Items,
+            LoadFormat::Cqlsh => Format::Cqlsh,
+            LoadFormat::Jsonl if options.require_items() => Format::Items,
             LoadFormat::Auto if options.require_items() && json::begins_json(&line) => {
-                return Ok(Format::Items);
+                Format::Items
             }
             _ if options.require_items() => return Err(Stop::Usage(NO_ITEMS.to_owned())),
-            LoadFormat::Jsonl => return Ok(Format::Json),
+            LoadFormat::Jsonl => Format::Json,
+            LoadFormat::Tsv => Format::Tsv,
+            LoadFormat::Csv => Format::Table,
             LoadFormat::Auto if line.starts_with(b"$ion_1_0") && !has_tab => {
                 return Err(Stop::Usage(ION.to_owned()));
             }
-            LoadFormat::Tsv => return Ok(Format::Tsv),
-            LoadFormat::Csv => true,
             // Only zeros are not UTF-16, and no format accepts them.
             LoadFormat::Auto if line.contains(&0) && line.iter().any(|&byte| byte != 0) => {
                 return Err(Stop::Usage(HAS_NUL.to_owned()));
             }
             LoadFormat::Auto if named == Some(LineFormat::Jsonl) || json::begins_json(&line) => {
-                return Ok(Format::Json);
+                Format::Json
             }
-            LoadFormat::Auto => options.require_csv(),
-        };
-        let is_named_csv = named == Some(LineFormat::Csv);
-        if !is_csv && !is_named_csv && (has_tab || line.is_empty()) {
-            return Ok(Format::Tsv);
-        }
-        let samples = Sample::all(source, options)?;
-        let has_header = samples.iter().any(|sample| sample.header(options).is_some());
-        if !(is_csv || has_header) {
-            if has_tab && !(options.header || options.no_header) {
-                sink.warn(1, TSV_AS_CSV)?;
-                return Ok(Format::Tsv);
+            LoadFormat::Auto if options.require_csv() || named == Some(LineFormat::Csv) => {
+                Format::Table
             }
-            if !(is_named_csv || line.contains(&b',') || line.contains(&b';')) {
-                return Ok(Format::Tsv);
-            }
-        }
-        Ok(Format::Table(Layout::detect(&samples, options)?.map(Box::new)))
+            LoadFormat::Auto if has_tab && !is_header || line.is_empty() => Format::Tsv,
+            LoadFormat::Auto => Format::Table,
+        })
     }
 
     fn changed(&self) -> Stop {
@@ -194,102 +213,79 @@ impl Reader {
     }
 }
 
-/// Passes what a format's reader finds to the loader.
+/// Checks what a format's reader finds, and passes it to the loader.
 struct Sender<'a> {
     reader: &'a Reader,
+    pass: Pass,
+    sender: &'a mpsc::Sender<Message>,
     /// The compression, encoding and line ends.
     layers: Vec<&'static str>,
     offset: Arc<AtomicU64>,
-    /// Each warning is given once, and counted.
-    warnings: BTreeMap<&'static str, Lines>,
     /// The number and digest of the records so far, skipped ones included.
     records: u64,
     digest: Digest,
-    /// The keys of those records, if keys are replaced.
-    replaced: BTreeSet<Vec<u8>>,
-    /// The hashes of the latest keys, and of those before them.
-    seen: [HashSet<u64>; 2],
-}
-
-/// The lines to which a warning applies.
-struct Lines {
-    first: u64,
-    last: u64,
-    count: u64,
+    repeats: Option<Repeats>,
+    elements: Option<Box<Elements>>,
 }
 
 impl Sender<'_> {
-    fn report_repeated_warnings(&self) -> Result<(), Stop> {
-        let name = &self.reader.name;
-        for Lines { first, last, count } in self.warnings.values().filter(|it| it.count > 1) {
-            self.send(Message::Note(format!(
-                "warning: {name}:{first}: this warning applies to {count} lines, up to line {last}"
-            )))?;
-        }
-        Ok(())
-    }
-
-    fn has_seen(&mut self, key: &[u8]) -> bool {
-        let ([latest, earlier], hash) =
-            (&mut self.seen, BuildHasherDefault::<DefaultHasher>::new().hash_one(key));
-        if latest.len() == SEEN_KEYS {
-            std::mem::swap(latest, earlier);
-            latest.clear();
-        }
-        !latest.insert(hash) || earlier.contains(&hash)
-    }
-
     fn send(&self, message: Message) -> Result<(), Stop> {
-        self.reader.sender.blocking_send(message).map_err(|_| Stop::Closed)
+        self.sender.blocking_send(message).map_err(|_| Stop::Closed)
+    }
+
+    fn change_of(&mut self, line: u64, record: Record) -> Result<Change, Stop> {
+        let kind = kind_of(&record, self.reader.rule)?;
+        if kind != Some(Kind::Set)
+            && let Some(first) = self.repeats.as_mut().and_then(|keys| keys.add(line, &record))
+        {
+            let problem = format!(
+                "line {first} has the same key with another value; is the key the right one?"
+            );
+            self.reader.options.doubt(Allow::RepeatedKeys, &problem)?;
+        }
+        if let Some((elements, kind)) = self.elements.as_mut().zip(kind) {
+            elements.add(&record, kind);
+        }
+        Ok(Change::of(record, kind, self.reader.rule)?)
     }
 }
 
 impl Sink for Sender<'_> {
     fn detected(&mut self, format: &str) -> Result<(), Stop> {
+        if self.pass == Pass::Write {
+            return Ok(());
+        }
         let all = [&self.layers[..], &[format]].concat().join(", ");
         self.send(Message::Note(format!("{}: {}", self.reader.name, printable(&all))))
     }
 
     fn record(&mut self, line: u64, record: Record) -> Result<(), Stop> {
+        check_key(&record.key).map_err(|error| error.to_string())?;
         let loaded = &self.reader.loaded;
         self.records += 1;
-        self.digest.add(&record);
-        let is_first = self.reader.replaces && self.replaced.insert(record.key.to_vec());
-        // The elements of a set or a map share their key.
-        let is_element = record.kind.is_some()
-            || !record.field.is_empty()
-            || self.reader.rule == Some(Rule::Set);
-        let is_repeated = !is_element && self.has_seen(&record.key);
-        if self.records <= loaded.records {
-            let differs = |digest: &String| *digest != self.digest.text();
-            let has_changed = self.records == loaded.records && loaded.digest.iter().any(differs);
-            return if has_changed { Err(self.reader.changed()) } else { Ok(()) };
+        let is_loaded = self.records <= loaded.records;
+        if is_loaded || self.pass != Pass::Check {
+            self.digest.add(&record);
         }
-        let (key, bytes) = (record.key.clone(), record.key.len() + record.value.len());
+        if self.records == loaded.records && loaded.digest != self.digest.text() {
+            return Err(self.reader.changed());
+        }
+        let key = record.key.clone();
+        let bytes = key.len() + record.value.len();
+        let sibling_bytes: usize = record.siblings.iter().map(|(value, _)| value.len()).sum();
+        let change = self.change_of(line, record).map_err(|stop| stop.with_key(&key))?;
+        if self.pass == Pass::Check && self.records.is_multiple_of(CHECKED_INTERVAL) {
+            self.send(Message::Note(format!("{} records are checked", self.records)))?;
+        }
+        if is_loaded || self.pass == Pass::Check {
+            return if self.sender.is_closed() { Err(Stop::Closed) } else { Ok(()) };
+        }
         let offset = self.offset.load(Ordering::Relaxed);
-        let change = Change::of(record, self.reader.rule)?;
-        if is_repeated {
-            self.warn(line, REPEATED_KEY)?;
-        }
-        if is_first {
-            // Apart from the record, which may have expired. Only a deletion alone can remove a very large value.
-            let position = Position { key: key.clone(), line, offset, bytes: 0, digest: None };
-            self.send(Message::Write(position, Change::Mutate(Operations::new().delete())))?;
-        }
         self.send(Message::Write(
-            Position { key, line, offset, bytes, digest: Some(self.digest) },
+            Position { key, line, offset, bytes, digest: self.digest },
             change,
-        ))
-    }
-
-    fn warn(&mut self, line: u64, text: &'static str) -> Result<(), Stop> {
-        let lines = self.warnings.entry(text).or_insert(Lines { first: line, last: 0, count: 0 });
-        let is_repeated = lines.count > 0;
-        (lines.last, lines.count) = (line, lines.count + u64::from(lines.last != line));
-        if is_repeated {
-            return Ok(());
-        }
-        self.send(Message::Note(format!("warning: {}:{line}: {text}", self.reader.name)))
+        ))?;
+        (0..(bytes + sibling_bytes) >> 20).try_for_each(|_| self.send(Message::Filler))
     }
 }
 

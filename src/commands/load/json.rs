@@ -3,20 +3,20 @@
 //! Only one record is in memory: this module reads the brackets and commas around the records, and
 //! `serde_json` reads each of them.
 
+use super::export;
+use super::options::{Allow, InputOptions, LoadFormat};
 use super::sink::{Sink, Stop};
 use super::source::Source;
-use super::{export, key};
 use crate::lines::{JsonLine, Record, problem_of};
 use crate::output::unbase64;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::value::RawValue;
 use std::io::BufRead;
 
 /// The fields of etcd's reply to a range request.
 const ETCD_FIELDS: [&[u8]; 4] = [b"\"header\"", b"\"kvs\"", b"\"more\"", b"\"count\""];
-const ETCD_LEASE: &str = "a key has a lease, whose end the file does not tell; it will not expire";
-const OBJECT_KEY: &str = "the key is an object, and is loaded as its JSON text; for an export of \
-                          DynamoDB or MongoDB, use --format dynamodb or --format mongodb";
+const ETCD_LEASE: &str = "the key has a lease, whose end the file does not tell";
 const ETCD_MORE: &str = "etcd had more keys than the file holds; export them without --limit";
 
 /// A key of etcd, in base64. An empty value is left out.
@@ -25,10 +25,10 @@ struct EtcdKey {
     key: String,
     #[serde(default)]
     value: String,
-    lease: Option<IgnoredAny>,
+    lease: Option<Box<RawValue>>,
 }
 
-type ReadItem = fn(&mut Source, &mut dyn Sink) -> Result<(), Stop>;
+type ReadItem = fn(&mut Source, &InputOptions, &mut dyn Sink) -> Result<(), Stop>;
 
 /// Whether a file with this first line is JSON, and not a table whose first key has a bracket.
 pub(super) fn begins_json(line: &[u8]) -> bool {
@@ -40,18 +40,22 @@ pub(super) fn begins_json(line: &[u8]) -> bool {
     is_opened && !line.contains(&b'\t')
 }
 
-pub(super) fn read(source: &mut Source, sink: &mut dyn Sink) -> Result<(), Stop> {
+pub(super) fn read(
+    source: &mut Source,
+    options: &InputOptions,
+    sink: &mut dyn Sink,
+) -> Result<(), Stop> {
     let mut is_first = true;
     while let Some(byte) = next_token(source)? {
         let (format, read): (&str, ReadItem) = match byte {
-            b'[' => ("a JSON array", |source, sink| read_array(source, sink, read_record)),
+            b'[' => ("a JSON array", read_array),
             b'{' if begins_etcd(source)? => ("the JSON of etcdctl", read_etcd),
             _ => ("JSON lines", read_record),
         };
         if std::mem::take(&mut is_first) {
             sink.detected(format)?;
         }
-        read(source, sink)?;
+        read(source, options, sink)?;
     }
     Ok(())
 }
@@ -62,37 +66,49 @@ fn begins_etcd(source: &mut Source) -> Result<bool, Stop> {
     Ok(ETCD_FIELDS.iter().any(|field| fields.starts_with(field)))
 }
 
-fn read_record(source: &mut Source, sink: &mut dyn Sink) -> Result<(), Stop> {
+fn read_record(
+    source: &mut Source,
+    options: &InputOptions,
+    sink: &mut dyn Sink,
+) -> Result<(), Stop> {
     // `serde` would take an array for the fields in their order.
     if source.peek_byte()? != Some(b'{') {
-        return Err("expected a JSON object with `key` and `value`".to_owned().into());
+        return Err("expected a JSON object with `key` and `value`".into());
     }
-    parse::<JsonLine>(source)
-        .and_then(|line| {
-            let record = line.into_record()?;
-            if record.key.starts_with(b"{\"") && key::is_object(&source.record) {
-                sink.warn(source.record_line, OBJECT_KEY)?;
-            }
-            sink.record(source.record_line, record)
-        })
-        .map_err(|stop| stop.with_key(|| key::of_json(&source.text_from_record())))
+    let record = parse::<JsonLine>(source)?.into_record()?;
+    if options.format == LoadFormat::Auto
+        && record.key.starts_with(b"{\"")
+        && let Ok(RawKey { key }) = serde_json::from_slice(&source.record)
+        && let Some(advice) = export::recognize(format!("{{\"key\":{key}}}").as_bytes())
+    {
+        return Err(
+            format!("{advice}; --format jsonl takes the text of the object as the key").into()
+        );
+    }
+    sink.record(source.record_line, record)
 }
 
-fn read_array(source: &mut Source, sink: &mut dyn Sink, read_item: ReadItem) -> Result<(), Stop> {
-    read_list(source, *b"[]", |source| read_item(source, sink))
+#[derive(Deserialize)]
+struct RawKey {
+    key: Box<RawValue>,
 }
 
-fn read_etcd(source: &mut Source, sink: &mut dyn Sink) -> Result<(), Stop> {
+fn read_array(
+    source: &mut Source,
+    options: &InputOptions,
+    sink: &mut dyn Sink,
+) -> Result<(), Stop> {
+    read_list(source, *b"[]", |source| read_record(source, options, sink))
+}
+
+fn read_etcd(source: &mut Source, options: &InputOptions, sink: &mut dyn Sink) -> Result<(), Stop> {
     read_list(source, *b"{}", |source| {
         let name: String = parse(source)?;
         expect(source, b':')?;
         match (name.as_str(), next_token(source)?) {
-            ("kvs", _) => read_array(source, sink, |source, sink| {
-                read_etcd_key(source, sink)
-                    .map_err(|stop| stop.with_key(|| key::of_etcd(&source.text_from_record())))
-            }),
+            ("kvs", _) => read_list(source, *b"[]", |source| read_etcd_key(source, options, sink)),
             ("more", Some(b't')) => {
-                sink.warn(source.line, ETCD_MORE).and_then(|()| skip_value(source))
+                options.doubt(Allow::Incomplete, ETCD_MORE).and_then(|()| skip_value(source))
             }
             ("header" | "more" | "count", _) => skip_value(source),
             _ => Err(format!("the output of `etcdctl get` has no field `{name}`").into()),
@@ -100,13 +116,20 @@ fn read_etcd(source: &mut Source, sink: &mut dyn Sink) -> Result<(), Stop> {
     })
 }
 
-fn read_etcd_key(source: &mut Source, sink: &mut dyn Sink) -> Result<(), Stop> {
+fn read_etcd_key(
+    source: &mut Source,
+    options: &InputOptions,
+    sink: &mut dyn Sink,
+) -> Result<(), Stop> {
     let EtcdKey { key, value, lease } = parse(source)?;
-    if lease.is_some() {
-        sink.warn(source.record_line, ETCD_LEASE)?;
-    }
     let decode = |name, text| unbase64(text).map_err(|it| format!("`{name}` is not base64: {it}"));
-    sink.record(source.record_line, Record::new(decode("key", &key)?, decode("value", &value)?))
+    let record = Record::new(decode("key", &key)?, decode("value", &value)?);
+    if lease.is_some_and(|id| id.get().trim_matches('"') != "0") {
+        options
+            .doubt(Allow::LostExpiries, ETCD_LEASE)
+            .map_err(|stop| stop.with_key(&record.key))?;
+    }
+    sink.record(source.record_line, record)
 }
 
 /// Reads the items between two brackets.
@@ -167,6 +190,13 @@ pub(super) fn skip_value(source: &mut Source) -> Result<(), Stop> {
 
 /// Parses an object or a string, and reads nothing after it.
 pub(super) fn parse<T: DeserializeOwned>(source: &mut Source) -> Result<T, Stop> {
+    // Most values have arrived in full, and a slice is parsed much faster.
+    let mut values = serde_json::Deserializer::from_slice(source.ahead()).into_iter();
+    if let Some(Ok(value)) = values.next() {
+        let length = values.byte_offset();
+        source.consume(length);
+        return Ok(value);
+    }
     let parsed = T::deserialize(&mut serde_json::Deserializer::from_reader(&mut *source));
     parsed.map_err(|error| match problem_of(&error) {
         problem if problem.contains("invalid unicode code point") => {
@@ -175,7 +205,7 @@ pub(super) fn parse<T: DeserializeOwned>(source: &mut Source) -> Result<T, Stop>
         problem if problem.starts_with("unknown field") => {
             // The fields that tell the format may be in later lines.
             source.peek(|head| head.contains(&b'}')).ok();
-            let advice = export::recognize(&source.text_from_record());
+            let advice = export::recognize(&[&source.record[..], source.ahead()].concat());
             let otherwise = "to load whole objects, name their key with --key-field";
             format!("{problem}; {}", advice.as_deref().unwrap_or(otherwise)).into()
         }

@@ -1,12 +1,12 @@
 //! Finds the delimiter, the header and the columns of a table in its first rows.
 //!
-//! The header is the first row that names the key column, so title rows may precede it. Nothing is
-//! guessed without a header: the user has to say that there is none.
+//! The first row of the table is the first that has two filled cells; rows above it are titles, and cannot be
+//! records. That row must name the key column, unless the user says that there is no header.
 
 use super::options::{InputOptions, Quotes};
 use super::rows::{Dialect, Rows, width};
 use super::sink::Stop;
-use super::source::Source;
+use super::source::{HEAD_BYTES, Source};
 use crate::lines::COLUMNS;
 use csv::StringRecord;
 use std::io::Cursor;
@@ -14,8 +14,6 @@ use std::io::Cursor;
 /// The delimiters that are detected, with their names.
 pub(super) const DELIMITERS: [(u8, &str); 3] =
     [(b',', "comma"), (b';', "semicolon"), (b'\t', "tab")];
-/// The number of rows that are examined.
-const SAMPLE_ROWS: usize = 50;
 /// Maximum number of rows above the header, without blank ones.
 pub(super) const TITLE_ROWS_MAX: usize = 20;
 /// Maximum number of characters of a row in a message.
@@ -26,6 +24,7 @@ pub(super) struct Layout {
     /// The number of rows above the header, without blank ones.
     pub(super) title_rows: usize,
     pub(super) header: Option<StringRecord>,
+    pub(super) has_quoted_header: bool,
     /// The name of each column; its number if it has none.
     pub(super) names: Vec<String>,
     pub(super) key: usize,
@@ -42,132 +41,114 @@ pub(super) enum Values {
 }
 
 /// The first rows of a table, in one dialect.
-pub(super) struct Sample {
+struct Sample {
     dialect: Dialect,
-    rows: Vec<StringRecord>,
-    /// What ended the rows, with its line.
-    problem: Option<(u64, String)>,
+    rows: Vec<SampleRow>,
+    /// What ended the rows.
+    problem: Option<Stop>,
+}
+
+struct SampleRow {
+    cells: StringRecord,
+    line: u64,
+    is_quoted: bool,
 }
 
 impl Sample {
     /// One for each delimiter that the table may have.
-    pub(super) fn all(source: &mut Source, options: &InputOptions) -> Result<Vec<Self>, Stop> {
-        let stated = stated_delimiter(&source.first_line()?);
-        let head = source.peek(|_| false)?;
-        let delimiters = match options.delimiter.or(stated) {
+    fn all(source: &mut Source, options: &InputOptions) -> Result<Vec<Self>, Stop> {
+        let delimiters = match options.delimiter.or(stated_delimiter(&source.first_line()?)) {
             Some(delimiter) => vec![delimiter],
             None => DELIMITERS.map(|(delimiter, _)| delimiter).into(),
         };
         let has_quotes = options.quotes != Some(Quotes::No);
         let sample =
-            |delimiter| Self::new(head, Dialect { delimiter, is_padded: false, has_quotes });
-        Ok(delimiters.into_iter().map(sample).collect())
+            |delimiter| Self::new(source, Dialect { delimiter, is_padded: false, has_quotes });
+        delimiters.into_iter().map(sample).collect()
     }
 
-    fn new(head: &[u8], dialect: Dialect) -> Self {
-        let mut source = Source::new(Cursor::new(head.to_vec()));
-        let mut reader = Rows::new(&mut source, dialect);
-        let (mut rows, mut problem) = (Vec::new(), None);
-        while rows.len() < SAMPLE_ROWS {
-            match reader.next() {
-                Ok(Some(row)) => rows.push(row),
-                Err(Stop::Record(text)) => {
-                    problem = Some((reader.record_line(), text));
-                    break;
-                }
-                Ok(None) | Err(_) => break,
+    fn new(source: &mut Source, dialect: Dialect) -> Result<Self, Stop> {
+        let mut head = Source::new(Cursor::new(source.peek(|_| false)?.to_vec()));
+        head.line = source.line;
+        head.line_end = source.line_end;
+        let mut reader = Rows::new(&mut head, dialect);
+        let mut sample = Self { dialect, rows: Vec::new(), problem: None };
+        while sample.rows.len() <= TITLE_ROWS_MAX && sample.problem.is_none() {
+            let row = reader.next();
+            let line = reader.record_line();
+            let is_quoted = reader.source().record.starts_with(b"\"");
+            match row {
+                Ok(Some(cells)) => sample.rows.push(SampleRow { cells, line, is_quoted }),
+                Ok(None) => break,
+                Err(stop) => sample.problem = Some(stop.at(line)),
             }
         }
-        Self { dialect, rows, problem }
+        Ok(sample)
     }
 
-    /// The index of the header. Details of an export, such as `ID,4711`, may name the key column,
-    /// too, but are narrower than the table.
-    pub(super) fn header(&self, options: &InputOptions) -> Option<usize> {
-        let key = options.key_column.as_deref().unwrap_or("key");
-        let names_key = |&index: &usize| {
-            width(&self.rows[index]) > 1 && self.rows[index].iter().any(|cell| is_named(cell, key))
-        };
-        // `key` is a common word, so it takes more to skip the rows above it.
-        let is_credible = |&index: &usize| {
-            let row = &self.rows[index];
-            let is_title = |above: &StringRecord| {
-                width(above) < width(row) && !above.as_slice().contains('\t')
-            };
-            options.key_column.is_some()
-                || row.iter().any(|cell| is_named(cell, "value"))
-                || self.rows[..index].iter().all(is_title)
-        };
-        let mut candidates =
-            (0..self.rows.len().min(TITLE_ROWS_MAX + 1)).filter(names_key).filter(is_credible);
-        let first = candidates.clone().next();
-        let is_wide =
-            |&index: &usize| usual_width(&self.rows[index + 1..]) <= width(&self.rows[index]);
-        // A row of data may have the same text.
-        let is_narrow =
-            |index: usize| self.rows[index].iter().filter(|it| !it.is_empty()).count() == 2;
-        match first {
-            Some(index)
-                if is_narrow(index) && !self.rows[index].iter().any(|it| is_named(it, "value")) =>
-            {
-                candidates.find(is_wide).or(first)
-            }
-            first => first,
-        }
+    /// The first row of the table, and the number of titles above it.
+    fn first(&self) -> Option<(usize, &SampleRow)> {
+        self.rows.iter().enumerate().find(|(_, row)| row.is_wide())
+    }
+}
+
+impl SampleRow {
+    fn is_wide(&self) -> bool {
+        self.cells.iter().filter(|cell| !cell.trim().is_empty()).count() > 1
     }
 
-    /// How well the delimiter fits: the number of rows that it splits into the usual number of cells.
-    fn score(&self) -> usize {
-        let usual = median(self.rows.iter().map(StringRecord::len));
-        self.rows.iter().filter(|row| usual > 1 && row.len() == usual).count()
+    fn is_header(&self, key: &str) -> bool {
+        self.is_wide() && self.cells.iter().any(|cell| is_named(cell, key))
     }
 }
 
 impl Layout {
     /// `None` if the table has no rows.
-    pub(super) fn detect(samples: &[Sample], options: &InputOptions) -> Result<Option<Self>, Stop> {
-        if samples.iter().any(|it| it.rows.is_empty() && it.problem.is_none()) {
+    pub(super) fn detect(
+        source: &mut Source,
+        options: &InputOptions,
+    ) -> Result<Option<Self>, Stop> {
+        let samples = Sample::all(source, options)?;
+        let is_empty = |sample: &Sample| sample.rows.is_empty() && sample.problem.is_none();
+        if samples.iter().any(is_empty) && source.ahead().len() < HEAD_BYTES {
             return Ok(None);
         }
-        // Of equally good ones, the first.
-        let Some(best) = samples.iter().rev().max_by_key(|it| it.score()) else { return Ok(None) };
-        if options.no_header {
-            return Self::without_header(samples, best, options).map(Some);
-        }
-        let found = samples.iter().filter_map(|sample| Some((sample, sample.header(options)?)));
-        let Some((sample, title_rows)) = found.clone().min_by_key(|(_, index)| *index) else {
-            return Err(missing_header(best, options));
+        let key = options.key_column.as_deref().unwrap_or("key");
+        let fitting = samples.iter().filter_map(|sample| {
+            let (title_rows, first) = sample.first()?;
+            (options.no_header || first.is_header(key)).then_some((sample, title_rows, first))
+        });
+        let Some((sample, title_rows, first)) = fitting.clone().min_by_key(|(.., row)| row.line)
+        else {
+            return Err(missing_header(samples, key));
         };
-        if found.filter(|(_, index)| *index == title_rows).count() > 1 {
+        if fitting.filter(|(.., row)| row.line == first.line).count() > 1 {
             return Err(ambiguous_delimiter());
         }
-        let header = &sample.rows[title_rows];
+        if options.no_header {
+            return Self::without_header(sample, options).map(Some);
+        }
+        let header = &first.cells;
         let is_padded = header.iter().take(width(header)).skip(1).all(|it| it.starts_with(' '));
         let name = |(index, cell): (usize, &str)| match cell.trim().trim_matches('"') {
             "" => (index + 1).to_string(),
             name => name.to_owned(),
         };
         let names: Vec<String> = header.iter().take(width(header)).enumerate().map(name).collect();
-        let key = column(&names, options.key_column.as_deref().unwrap_or("key"))?;
+        let key = column(&names, key)?;
         Ok(Some(Self {
             dialect: Dialect { is_padded, ..sample.dialect },
             title_rows,
             header: Some(header.clone()),
+            has_quoted_header: first.is_quoted,
             values: Values::choose(&names, key, options)?,
             names,
             key,
         }))
     }
 
-    fn without_header(all: &[Sample], best: &Sample, options: &InputOptions) -> Result<Self, Stop> {
-        if best.score() == 0 {
-            let text = "found no comma, semicolon or tab between columns; name it with --delimiter";
-            return Err(unreadable(best).unwrap_or_else(|| Stop::Usage(text.to_owned())));
-        }
-        if all.iter().filter(|sample| sample.score() == best.score()).count() > 1 {
-            return Err(ambiguous_delimiter());
-        }
-        let count = best.rows.iter().map(width).max().unwrap_or(0).max(2);
+    fn without_header(sample: &Sample, options: &InputOptions) -> Result<Self, Stop> {
+        let count = sample.rows.iter().map(|row| width(&row.cells)).max().unwrap_or(2);
         let names: Vec<String> = (1..=count).map(|number| number.to_string()).collect();
         let key = column(&names, options.key_column.as_deref().unwrap_or("1"))?;
         let values = match &options.value_column {
@@ -176,7 +157,21 @@ impl Layout {
             None if count == 2 => Values::Column(1 - key),
             None => return Err(ambiguous_value(&names, "NUMBER")),
         };
-        Ok(Self { dialect: best.dialect, title_rows: 0, header: None, names, key, values })
+        let dialect = sample.dialect;
+        Ok(Self {
+            dialect,
+            title_rows: 0,
+            header: None,
+            has_quoted_header: false,
+            names,
+            key,
+            values,
+        })
+    }
+
+    /// Whether the table has the column `escaped`, which only `dump` writes.
+    pub(super) const fn is_dump(&self) -> bool {
+        matches!(self.values, Values::Dump([.., Some(_), _]))
     }
 
     /// What was detected, in words.
@@ -188,8 +183,8 @@ impl Layout {
         let header = match (&self.header, self.title_rows) {
             (None, _) => "no header".to_owned(),
             (Some(_), 0) => "a header".to_owned(),
-            (Some(_), 1) => "a header below 1 skipped row".to_owned(),
-            (Some(_), rows) => format!("a header below {rows} skipped rows"),
+            (Some(_), 1) => "a header below 1 title".to_owned(),
+            (Some(_), rows) => format!("a header below {rows} titles"),
         };
         let value = match &self.values {
             Values::Column(index) | Values::Dump([_, Some(index), ..]) => {
@@ -272,16 +267,6 @@ fn column(names: &[String], wanted: &str) -> Result<usize, Stop> {
     }
 }
 
-fn usual_width(rows: &[StringRecord]) -> usize {
-    median(rows.iter().map(width))
-}
-
-fn median(numbers: impl Iterator<Item = usize>) -> usize {
-    let mut numbers: Vec<usize> = numbers.collect();
-    numbers.sort_unstable();
-    numbers.get(numbers.len() / 2).copied().unwrap_or(0)
-}
-
 pub(super) fn show<'a>(cells: impl Iterator<Item = &'a str>) -> String {
     let all = cells.map(|cell| format!("`{cell}`")).collect::<Vec<_>>().join(", ");
     match all.char_indices().nth(SHOWN_MAX) {
@@ -305,27 +290,27 @@ fn ambiguous_value(names: &[String], example: &str) -> Stop {
     ))
 }
 
-/// The error that kept the first rows from being read.
-fn unreadable(sample: &Sample) -> Option<Stop> {
-    let (line, problem) = sample.problem.as_ref().filter(|_| sample.score() == 0)?;
-    Some(Stop::Input(format!("line {line}: {problem}")))
-}
-
-fn missing_header(best: &Sample, options: &InputOptions) -> Stop {
-    if let Some(stop) = unreadable(best) {
-        return stop;
-    }
-    let key = options.key_column.as_deref().unwrap_or("key");
-    let usual = usual_width(&best.rows);
-    let row = best.rows.iter().find(|row| usual <= width(row));
-    let cells = show(row.into_iter().flatten());
-    Stop::Usage(match best.score() {
-        0 => format!(
-            "found no comma, semicolon or tab between columns in {cells}; name it with --delimiter"
-        ),
-        _ => format!(
-            "this is CSV, but no column is called `{key}`; the table begins with {cells}; name the \
-             key with --key-column, or use --no-header"
-        ),
-    })
+fn missing_header(samples: Vec<Sample>, key: &str) -> Stop {
+    let lower = samples.iter().flat_map(|sample| &sample.rows).find(|row| row.is_header(key));
+    let firsts = samples.iter().filter_map(|sample| Some((sample.dialect, sample.first()?.1)));
+    let Some((dialect, first)) = firsts.min_by_key(|(_, row)| row.line) else {
+        let text = "found no row with a comma, semicolon or tab between two cells; name the delimiter with --delimiter";
+        let problem = samples.into_iter().find_map(|sample| sample.problem);
+        return problem.unwrap_or_else(|| Stop::Usage(text.to_owned()));
+    };
+    let advice = match lower {
+        Some(SampleRow { line, .. }) => {
+            format!("if line {line} is the header, add --skip-lines {}; otherwise ", line - 1)
+        }
+        None if dialect.delimiter == b'\t' => {
+            "for key TAB value, use --format tsv; otherwise ".to_owned()
+        }
+        None => String::new(),
+    };
+    Stop::Usage(format!(
+        "no column is called `{key}`; in line {}, the table begins with {}; {advice}name the key \
+         with --key-column, or use --no-header",
+        first.line,
+        show(first.cells.iter())
+    ))
 }

@@ -1,11 +1,13 @@
 //! The options that say how the input of a load is read.
 
 use super::layout::DELIMITERS;
+use super::sink::Stop;
+use clap::ValueEnum;
 use clap::builder::NonEmptyStringValueParser;
 use std::time::Duration;
 
 /// The values of `--format`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LoadFormat {
     Auto,
     #[value(alias = "json")]
@@ -21,10 +23,35 @@ pub enum LoadFormat {
 }
 
 /// The values of `--quotes`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Quotes {
     Yes,
     No,
+}
+
+/// The values of `--allow`: the doubts and losses at which a load stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Allow {
+    /// Of several records with one key, the last is kept
+    RepeatedKeys,
+    /// The cells that a row lacks count as empty
+    ShortRows,
+    /// A row that looks like a header or like totals is loaded as a record
+    OddRows,
+    /// Keys keep their padding, and cells lose theirs if the header is padded
+    Padding,
+    /// Lines of TSV are loaded as bytes
+    Binary,
+    /// A part of an export is loaded
+    Incomplete,
+    /// A value whose expiry is unknown does not expire
+    LostExpiries,
+    /// Attachments of CouchDB are loaded without their content
+    LostAttachments,
+    /// Design documents of CouchDB are left out
+    LostDesigns,
+    /// Flags of Consul are left out
+    LostFlags,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -32,6 +59,18 @@ pub struct InputOptions {
     /// auto decides by the file's name and content; jsonl also reads arrays, and etcdctl's JSON
     #[arg(long, value_enum, ignore_case = true, default_value = "auto")]
     pub format: LoadFormat,
+    /// Go on despite these doubts and losses; the error of each names its value
+    #[arg(
+        long,
+        value_enum,
+        value_name = "KIND",
+        value_delimiter = ',',
+        hide_possible_values = true
+    )]
+    pub allow: Vec<Allow>,
+    /// Skip so many lines at the start, such as details above the header
+    #[arg(long, value_name = "N", help_heading = "Tables")]
+    pub skip_lines: Option<u64>,
     /// TSV: skip the first line
     #[arg(long, help_heading = "Tables")]
     pub header: bool,
@@ -45,7 +84,7 @@ pub struct InputOptions {
     #[arg(long, conflicts_with = "literal", help_heading = "Tables")]
     pub escapes: bool,
     /// CSV: whether a quote at the start of a cell encloses it, or is data [default: yes, but stop
-    /// or warn where that is doubtful]
+    /// where that is doubtful]
     #[arg(long, value_enum, ignore_case = true, help_heading = "Tables")]
     pub quotes: Option<Quotes>,
     /// CSV: the column with the keys [default: key]
@@ -78,6 +117,22 @@ pub struct InputOptions {
 }
 
 impl InputOptions {
+    pub(super) fn allows(&self, kind: Allow) -> bool {
+        self.allow.contains(&kind)
+    }
+
+    /// Stops at the current record, unless the user has allowed its problem.
+    pub(super) fn doubt(&self, kind: Allow, problem: &str) -> Result<(), Stop> {
+        let Some(value) = kind.to_possible_value().filter(|_| !self.allows(kind)) else {
+            return Ok(());
+        };
+        let effect = value.get_help().map(ToString::to_string).unwrap_or_default();
+        let (first, rest) = effect.split_at(effect.len().min(1));
+        let stop = if problem.ends_with('?') { " With" } else { "; with" };
+        let name = value.get_name();
+        Err(format!("{problem}{stop} --allow {name}, {}{rest}", first.to_lowercase()).into())
+    }
+
     /// Whether an option is given that only whole items have.
     pub(super) const fn require_items(&self) -> bool {
         !self.key_field.is_empty()

@@ -14,17 +14,12 @@ use tombolo_text::{SMALL_FILE_BYTES_MAX, printable, read_text};
 
 /// The content of the resume file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
 pub(super) struct SavedProgress {
     /// Number of leading records that are acknowledged.
     pub(super) records: u64,
     pub(super) namespace: String,
-    /// Their [`Digest`]. Missing in the files of releases 0.1 and 0.2.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) digest: Option<String>,
-    /// Whether their keys were deleted first.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) replaced: bool,
+    /// Their [`Digest`].
+    pub(super) digest: String,
 }
 
 impl SavedProgress {
@@ -36,8 +31,9 @@ impl SavedProgress {
             Err(error) if error.is_not_found() => return Ok(None),
             Err(error) => return Err(Failure::Other(failed(error.to_string()))),
         };
-        let saved: Self =
-            serde_json::from_str(&text).map_err(|it| Failure::Other(failed(it.to_string())))?;
+        let saved: Self = serde_json::from_str(&text).map_err(|error| {
+            Failure::Other(failed(format!("{error}; delete this file to load all records again")))
+        })?;
         if saved.namespace == namespace {
             return Ok(Some(saved));
         }

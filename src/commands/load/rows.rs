@@ -8,6 +8,13 @@ use super::source::Source;
 use csv::StringRecord;
 use std::io::{self, BufRead, Read};
 
+/// Maximum number of cells in a row, as in spreadsheets.
+pub(super) const COLUMNS_MAX: usize = 16_384;
+
+pub(super) fn too_many_cells() -> String {
+    format!("the row exceeds the limit of {COLUMNS_MAX} cells")
+}
+
 /// How the cells of a table are separated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Dialect {
@@ -18,31 +25,18 @@ pub(super) struct Dialect {
     pub(super) has_quotes: bool,
 }
 
-impl Dialect {
-    pub(super) fn reader(self) -> csv::ReaderBuilder {
-        let mut builder = csv::ReaderBuilder::new();
-        builder
-            .delimiter(self.delimiter)
-            .quoting(self.has_quotes)
-            .has_headers(false)
-            .flexible(true);
-        builder
-    }
-}
-
 pub(super) struct Rows<'a> {
     reader: csv::Reader<CheckedRows<'a>>,
 }
 
 impl<'a> Rows<'a> {
     pub(super) fn new(source: &'a mut Source, dialect: Dialect) -> Self {
-        Self {
-            reader: dialect.reader().from_reader(CheckedRows {
-                source,
-                dialect,
-                state: State::RowStart,
-            }),
-        }
+        let mut builder = csv::ReaderBuilder::new();
+        builder.delimiter(dialect.delimiter).quoting(dialect.has_quotes);
+        let syntax = Syntax { dialect, state: State::RowStart, cells: 0 };
+        let reader =
+            builder.has_headers(false).flexible(true).from_reader(CheckedRows { source, syntax });
+        Self { reader }
     }
 
     /// The next row that is not blank.
@@ -94,13 +88,19 @@ enum State {
 /// and the limit of the source are those of the row that is parsed.
 struct CheckedRows<'a> {
     source: &'a mut Source,
-    dialect: Dialect,
-    state: State,
+    syntax: Syntax,
 }
 
-impl CheckedRows<'_> {
+struct Syntax {
+    dialect: Dialect,
+    state: State,
+    /// The number of cells of the row that have ended.
+    cells: usize,
+}
+
+impl Syntax {
     /// Returns the byte to pass on, if any.
-    fn step(&mut self, byte: u8) -> io::Result<Option<u8>> {
+    fn step(&mut self, byte: u8) -> Result<Option<u8>, &'static str> {
         let (state, passed) = match (self.state, byte) {
             (_, b'"') if !self.dialect.has_quotes => (State::Unquoted, Some(byte)),
             (State::Quoted, b'"') => (State::Closed, Some(byte)),
@@ -109,12 +109,14 @@ impl CheckedRows<'_> {
             }
             (State::RowStart, b'\r' | b'\n') => (State::RowStart, None),
             (_, b'\r' | b'\n') => (State::RowStart, Some(b'\n')),
-            _ if byte == self.dialect.delimiter => (State::CellStart, Some(byte)),
+            _ if byte == self.dialect.delimiter => {
+                self.cells += 1;
+                (State::CellStart, Some(byte))
+            }
             (State::CellStart, b' ') if self.dialect.is_padded => (State::CellStart, None),
             (State::Closed | State::Trailing, b' ') => (State::Trailing, None),
             (State::Closed | State::Trailing, _) => {
-                let problem = "text follows a closing quote; a quote inside quotes is written \"\"";
-                return Err(self.bad_quote(problem));
+                return Err("text follows a closing quote; a quote inside quotes is written \"\"");
             }
             (State::RowStart | State::CellStart | State::Unquoted, _) => {
                 (State::Unquoted, Some(byte))
@@ -123,7 +125,9 @@ impl CheckedRows<'_> {
         self.state = state;
         Ok(passed)
     }
+}
 
+impl CheckedRows<'_> {
     fn bad_quote(&self, problem: &str) -> io::Error {
         let cqlsh = "for an export of cqlsh, which writes \\\", use --format cqlsh; ";
         let cqlsh = if self.source.record.windows(2).any(|it| it == b"\\\"") { cqlsh } else { "" };
@@ -136,20 +140,33 @@ impl CheckedRows<'_> {
 impl Read for CheckedRows<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut count = 0;
-        while count < buffer.len() && (count == 0 || self.state != State::RowStart) {
-            if self.state == State::RowStart {
+        while count == 0 && !buffer.is_empty() {
+            if self.syntax.state == State::RowStart {
                 self.source.begin_record();
+                self.syntax.cells = 0;
             }
-            let Some(byte) = self.source.peek_byte()? else {
-                if self.state == State::Quoted {
-                    return Err(self.bad_quote("a quote is not closed"));
+            let ahead = self.source.fill_buf()?;
+            if ahead.is_empty() {
+                let is_open = self.syntax.state == State::Quoted;
+                return if is_open { Err(self.bad_quote("a quote is not closed")) } else { Ok(0) };
+            }
+            let mut consumed = 0;
+            let mut step = Ok(None);
+            for &byte in ahead.iter().take(buffer.len()) {
+                consumed += 1;
+                step = self.syntax.step(byte);
+                if let Ok(Some(passed)) = step {
+                    buffer[count] = passed;
+                    count += 1;
                 }
-                break;
-            };
-            self.source.consume(1);
-            if let Some(byte) = self.step(byte)? {
-                buffer[count] = byte;
-                count += 1;
+                if step.is_err() || self.syntax.state == State::RowStart {
+                    break;
+                }
+            }
+            self.source.consume(consumed);
+            step.map_err(|problem| self.bad_quote(problem))?;
+            if COLUMNS_MAX <= self.syntax.cells {
+                return Err(io::Error::other(too_many_cells()));
             }
         }
         Ok(count)

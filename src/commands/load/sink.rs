@@ -1,4 +1,6 @@
 //! Where the readers of the formats put what they find.
+//!
+//! A reader cannot warn. If it doubts that a line means what it is read as, it stops.
 
 use crate::lines::{Record, name_key};
 use std::io;
@@ -6,8 +8,10 @@ use std::io;
 /// Why reading ends early.
 #[derive(Debug)]
 pub(super) enum Stop {
-    /// The current record is malformed, or cannot be read.
+    /// The current record is malformed or doubtful, or cannot be read.
     Record(String),
+    /// The same, for what begins in this line.
+    Line(u64, String),
     /// The input as a whole cannot be read.
     Input(String),
     /// The input does not fit the options.
@@ -17,13 +21,15 @@ pub(super) enum Stop {
 }
 
 impl Stop {
-    /// Names the key of a malformed record, if `key` finds it.
-    pub(super) fn with_key(self, key: impl FnOnce() -> Option<Vec<u8>>) -> Self {
+    /// Names the key of the record.
+    pub(super) fn with_key(self, key: &[u8]) -> Self {
         let Self::Record(problem) = self else { return self };
-        Self::Record(match key().filter(|key| !key.is_empty()) {
-            Some(key) => format!("{}: {problem}", name_key(&key)),
-            None => problem,
-        })
+        Self::Record(format!("{}: {problem}", name_key(key)))
+    }
+
+    /// Blames an earlier line than that of the current record.
+    pub(super) fn at(self, line: u64) -> Self {
+        if let Self::Record(problem) = self { Self::Line(line, problem) } else { self }
     }
 }
 
@@ -33,10 +39,21 @@ impl From<String> for Stop {
     }
 }
 
+impl From<&str> for Stop {
+    fn from(problem: &str) -> Self {
+        Self::Record(problem.to_owned())
+    }
+}
+
 impl From<io::Error> for Stop {
     fn from(error: io::Error) -> Self {
         Self::Record(error.to_string())
     }
+}
+
+/// Stops with the first of these problems that applies.
+pub(super) fn refuse<const N: usize>(problems: [(bool, &str); N]) -> Result<(), Stop> {
+    problems.into_iter().find(|(applies, _)| *applies).map_or(Ok(()), |(_, text)| Err(text.into()))
 }
 
 pub(super) trait Sink {
@@ -45,7 +62,4 @@ pub(super) trait Sink {
 
     /// Takes the record that begins in this line.
     fn record(&mut self, line: u64, record: Record) -> Result<(), Stop>;
-
-    /// Reports that a line may not mean what it is read as.
-    fn warn(&mut self, line: u64, text: &'static str) -> Result<(), Stop>;
 }

@@ -6,7 +6,7 @@ use std::io::{self, BufRead, Cursor, Read};
 use tombolo_text::Decoder;
 
 /// How far ahead the format is detected. More than the longest key with every byte escaped.
-const HEAD_BYTES: usize = 64 << 10;
+pub(super) const HEAD_BYTES: usize = 64 << 10;
 
 /// The byte order mark. Files that were joined have it at the start of a later line, too.
 pub(super) const MARK: &str = "\u{feff}";
@@ -76,13 +76,9 @@ impl Source {
                 "it is compressed with bzip2; use `bzcat FILE | tombolo load -`",
             ));
         }
-        // The decoder waits for more bytes than the first record of a pipe may have.
-        if matches!(first, [0xef | 0xfe | 0xff, ..]) || first.contains(&0) {
-            let decoder = Decoder::new(source.into_inner()).map_err(io::Error::other)?;
-            let encoding = decoder.encoding();
-            detected.extend((encoding != tombolo_text::Encoding::Utf8).then(|| encoding.name()));
-            source = Self::new(decoder);
-        }
+        let decoder = Decoder::new(source.into_inner()).map_err(io::Error::other)?;
+        detected.extend(decoder.is_utf16().then_some("UTF-16"));
+        source = Self::new(decoder);
         let head = source.peek(|head| head.trim_ascii_start().contains(&b'\n'))?;
         // A last CR may be the first half of CRLF.
         if !head.contains(&b'\n') && head.split_last().is_some_and(|(_, it)| it.contains(&b'\r')) {
@@ -162,14 +158,15 @@ impl Source {
         &self.buffer[self.start..]
     }
 
-    /// The current record and some of what follows, to find the key of a malformed one.
-    pub(super) fn text_from_record(&mut self) -> Vec<u8> {
-        let end = self.line_end;
-        if self.record.last() != Some(&end) {
-            // The record's own problem is reported instead.
-            self.peek(|head| head.contains(&end)).ok();
+    pub(super) fn skip_lines(&mut self, count: u64) -> io::Result<()> {
+        for _ in 0..count {
+            self.begin_record();
+            if self.skip_until(self.line_end)? == 0 {
+                return Err(io::Error::other("the input ends within the lines of --skip-lines"));
+            }
         }
-        [&self.record[..], self.ahead()].concat()
+        self.begin_record();
+        Ok(())
     }
 }
 

@@ -1,7 +1,7 @@
 //! Turns the rows of a table into records.
 
 use super::layout::{Layout, TITLE_ROWS_MAX, Values, is_named, stated_delimiter};
-use super::options::InputOptions;
+use super::options::{Allow, InputOptions};
 use super::readings;
 use super::rows::{Rows, width};
 use super::sink::{Sink, Stop};
@@ -11,17 +11,15 @@ use bytes::Bytes;
 use csv::StringRecord;
 use std::io::BufRead;
 
-pub(super) const REPEATED_HEADER: &str = "the header is repeated, and skipped";
-const CQLSH: &str = "backslashes are loaded as data; for an export of cqlsh, use --format cqlsh; \
-                     --literal confirms this reading";
-const SHORT_ROW: &str = "the row has fewer cells than the header; the missing ones count as empty";
-pub(super) const PADDED_KEY: &str = "the key begins or ends with white space, which is loaded, too";
-pub(super) const MARKED_KEY: &str = "the key begins with a byte order mark, which is loaded, too";
-const WIDE_TITLE: &str = "this row is skipped as a title, but is as wide as the header below it; \
-                          if it is data, check --key-column, or use --no-header";
-const SECOND_HEADER: &str = "this row names the key column, too, but is loaded as a record; if it \
-                             is the header, delete the rows above it";
-const TOTALS: &str = "this looks like a row of totals, but is loaded as a record";
+const SHORT_ROW: &str = "the row has fewer cells than the header";
+pub(super) const PADDED_KEY: &str =
+    "the key begins or ends with white space, or has a byte order mark";
+const SECOND_HEADER: &str =
+    "this row looks like a header, too; if the rows above it are no data, use --skip-lines";
+const LONG_HEADER: &str = "the header ends beyond the limit of 64 KiB";
+const TOTALS: &str = "the last row looks like totals; delete it from the file";
+/// How rows of totals begin.
+const TOTAL_NAMES: [&str; 4] = ["total", "totals", "grand total", "sum"];
 
 pub(super) fn read(
     source: &mut Source,
@@ -29,7 +27,7 @@ pub(super) fn read(
     options: &InputOptions,
     sink: &mut dyn Sink,
 ) -> Result<(), Stop> {
-    if options.escapes && matches!(layout.values, Values::Dump([.., Some(_), _])) {
+    if options.escapes && layout.is_dump() {
         let text = "the column `escaped` says which rows have escapes; leave out --escapes";
         return Err(Stop::Usage(text.to_owned()));
     }
@@ -39,56 +37,71 @@ pub(super) fn read(
     }
     let mut rows = Rows::new(source, layout.dialect);
     for _ in 0..layout.title_rows {
-        if rows.next()?.is_some_and(|title| layout.names.len() <= width(&title)) {
-            sink.warn(rows.record_line(), WIDE_TITLE)?;
-        }
+        rows.next()?;
     }
     if let Some(header) = &layout.header {
-        rows.next()?;
-        readings::check((rows.source(), header), layout.dialect, options, sink)?;
+        let row = rows.next()?.filter(|row| repeats(row, header)).ok_or(LONG_HEADER)?;
+        readings::check(rows.source(), &row, layout, options)?;
     }
-    // A header with both `key` and `value` is not a title.
-    let is_doubtful = layout.header.is_some() && !matches!(layout.values, Values::Dump(_));
-    let names_key = |cell: &str| is_named(cell, &layout.names[layout.key]);
-    let is_dump = matches!(layout.values, Values::Dump([.., Some(_), _]));
-    let guesses_escapes = !(options.literal || options.escapes || is_dump);
     let mut records = 0;
+    // Waits until another row shows that it is not the last.
+    let mut totals = None;
     while let Some(row) = rows.next()? {
         if layout.header.as_ref().is_some_and(|header| repeats(&row, header)) {
-            sink.warn(rows.record_line(), REPEATED_HEADER)?;
             continue;
         }
-        readings::check((rows.source(), &row), layout.dialect, options, sink)?;
-        let row = if options.escapes { unescaped(&row)? } else { row };
-        let record = record_of(&row, layout)?;
-        let has = |pair: [u8; 2]| rows.source().record.windows(2).any(|it| it == pair);
-        // With tabs, `readings` warns of the others. An old cqlsh puts them in quotes.
-        let escapes: &[u8] = match (layout.dialect.delimiter, rows.source().record.contains(&b'"'))
-        {
-            (b'\t', _) => b"\"",
-            (_, true) => b"\"\\nrtx",
-            (_, false) => b"\\",
-        };
-        let may_be_cqlsh =
-            guesses_escapes && escapes.iter().any(|&it| has([b'\\', it])) && !has(*b"\"\"");
-        let is_totals = |name: &&str| record.key.eq_ignore_ascii_case(name.as_bytes());
-        let may_be_header = row.get(layout.key).is_some_and(names_key)
-            || (records < TITLE_ROWS_MAX && row.iter().any(names_key));
-        let suspicions = [
-            (is_doubtful && may_be_header, SECOND_HEADER),
-            (record.key.starts_with(MARK.as_bytes()), MARKED_KEY),
-            (may_be_cqlsh, CQLSH),
-            (row.len() < layout.names.len(), SHORT_ROW),
-            (record.key.trim_ascii().len() < record.key.len(), PADDED_KEY),
-            (["total", "totals", "grand total"].iter().any(is_totals), TOTALS),
-        ];
-        for (_, warning) in suspicions.into_iter().filter(|(applies, _)| *applies) {
-            sink.warn(rows.record_line(), warning)?;
+        if let Some((line, record)) = totals.take() {
+            sink.record(line, record).map_err(|stop| stop.at(line))?;
         }
-        sink.record(rows.record_line(), record)?;
+        readings::check(rows.source(), &row, layout, options)?;
+        let row = if options.escapes { unescaped(&row)? } else { row };
+        if layout.header.is_some() && is_second_header(&row, layout, records) {
+            options.doubt(Allow::OddRows, SECOND_HEADER)?;
+        }
+        let record = record_of(&row, layout)?;
+        if row.len() < layout.names.len() {
+            options.doubt(Allow::ShortRows, SHORT_ROW)?;
+        }
+        if !layout.is_dump() && is_padded(&record.key) {
+            options.doubt(Allow::Padding, PADDED_KEY)?;
+        }
+        let label =
+            row.iter().find(|cell| !cell.is_empty()).unwrap_or_default().trim_end_matches(':');
+        if !layout.is_dump() && TOTAL_NAMES.iter().any(|name| label.eq_ignore_ascii_case(name)) {
+            totals = Some((rows.record_line(), record));
+        } else {
+            sink.record(rows.record_line(), record)?;
+        }
         records += 1;
     }
-    Ok(())
+    let Some((line, record)) = totals else { return Ok(()) };
+    let loaded = options.doubt(Allow::OddRows, TOTALS).and_then(|()| sink.record(line, record));
+    loaded.map_err(|stop| stop.at(line))
+}
+
+pub(super) fn is_padded(key: &[u8]) -> bool {
+    let key = String::from_utf8_lossy(key);
+    key.trim().len() < key.len() || key.starts_with(MARK)
+}
+
+/// Whether the row, which follows so many `records`, may be the true header, or that of a further file.
+fn is_second_header(row: &StringRecord, layout: &Layout, records: usize) -> bool {
+    let names_key = |cell: &str| is_named(cell.trim_start_matches(MARK), &layout.names[layout.key]);
+    // Details of an export, such as `ID,4711`, can pass for a header.
+    let may_follow_details = records < TITLE_ROWS_MAX && layout.names.len() == 2;
+    let names_column = |cell: &str| {
+        cell.is_empty() || names_key(cell) || layout.names.iter().any(|name| is_named(cell, name))
+    };
+    match layout.values {
+        // `key` and `value` are no such details.
+        Values::Dump(_) => {
+            !layout.is_dump() && row.iter().all(names_column) && row.iter().any(names_key)
+        }
+        _ if may_follow_details || row.iter().take(2).all(names_column) => {
+            row.iter().any(names_key)
+        }
+        _ => row.get(layout.key).is_some_and(names_key),
+    }
 }
 
 /// Whether the row is the header of a further file.

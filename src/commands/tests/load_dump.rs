@@ -3,6 +3,8 @@
 mod exports;
 mod files;
 mod inputs;
+mod limits;
+mod losses;
 
 use crate::harness::line;
 use std::fmt::Write as _;
@@ -16,6 +18,13 @@ fn numbered(count: usize) -> String {
         writeln!(text, "key-{n:05}\tvalue {n}").expect("written");
         text
     })
+}
+
+/// Leaves the files of a dump that was interrupted after `content`.
+fn leave_unfinished(file: &Path, format: &str, content: impl AsRef<[u8]>) {
+    let origin = format!("namespace default of region us (7) in cluster fake, --format {format}");
+    std::fs::write(format!("{}.tombolo-args", file.display()), origin).expect("write file");
+    std::fs::write(format!("{}.tombolo-dump", file.display()), content).expect("write file");
 }
 
 fn exists(path: &Path) -> bool {
@@ -37,7 +46,8 @@ async fn a_dump_round_trips_in_all_formats() {
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join(format!("data.{format}"));
         std::fs::write(&file, &dump.out).expect("write file");
-        let load = line("load").word(&file).word("-n").word(format).at(&region).await;
+        let load = line(if format == "tsv" { "load --escapes" } else { "load" });
+        let load = load.word(&file).word("-n").word(format).at(&region).await;
         assert_eq!(load.exit, Exit::Ok, "{}", load.err);
         assert!(load.err.contains("\n256 records, "), "{}", load.err);
         assert_eq!(region.values(format), region.values("default"));
@@ -47,21 +57,24 @@ async fn a_dump_round_trips_in_all_formats() {
 }
 
 #[tokio::test]
-async fn a_dump_is_sorted_and_has_the_newest_of_concurrent_values() {
+async fn a_dump_is_sorted_and_leaves_out_concurrent_values_only_on_request() {
     let region = Region::start(1).await;
     for key in ["b", "a\u{7f}", "a", "Z", "é"] {
         region.put("default", key, "old");
     }
     region.put_concurrent("default", "a", "new");
-    let dump = line("dump --format tsv").at(&region).await;
+    let all = line("dump --prefix a").at(&region).await.out;
+    assert!(all.starts_with(br#"{"key":"a","value":"new","siblings":[{"value":"old"}]}"#));
+    let refused = line("dump --format tsv").at(&region).await;
+    assert!(refused.exit == Exit::Usage && refused.err.contains("--newest"), "{}", refused.err);
+    let dump = line("dump --format tsv --newest").at(&region).await;
     assert_eq!(String::from_utf8_lossy(&dump.out), "Z\told\na\tnew\na\\x7f\told\nb\told\né\told\n");
-    assert!(dump.err.contains("1 key has concurrent values"), "{}", dump.err);
-    let prefixed = line("dump --format tsv --prefix a").at(&region).await;
+    let prefixed = line("dump --format tsv --newest --prefix a").at(&region).await;
     assert_eq!(String::from_utf8_lossy(&prefixed.out), "a\tnew\na\\x7f\told\n");
 
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("out.tsv");
-    line("dump --format tsv").word(&file).at(&region).await;
+    line("dump --format tsv --newest").word(&file).at(&region).await;
     assert_eq!(std::fs::read(&file).expect("read file"), dump.out);
 }
 
@@ -87,8 +100,9 @@ async fn an_interrupted_dump_resumes_after_its_last_complete_line() {
         lengths.extend(lines.iter().flat_map(|&index| [index, index + 1]).step_by(5));
         for length in lengths {
             let file = dir.path().join(format!("{format}-{length}"));
-            std::fs::write(&file, &whole[..length]).expect("write file");
+            leave_unfinished(&file, format, &whole[..length]);
             let resumed = dump(&file).at(&region).await;
+            assert!(length <= lines[1] || resumed.err.contains("continuing at"), "{}", resumed.err);
             assert_eq!(resumed.exit, Exit::Ok, "{}", resumed.err);
             assert!(std::fs::read(&file).expect("read file") == whole, "{format}, {length} bytes");
         }
@@ -103,14 +117,17 @@ async fn a_dump_does_not_resume_a_file_of_another_format_or_prefix() {
     let region = Region::start(1).await;
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("notes");
-    std::fs::write(&file, "something else\n").expect("write file");
+    leave_unfinished(&file, "jsonl", "something else\n");
     let refused = line("dump --resume").word(&file).at(&region).await;
     assert_eq!(refused.exit, Exit::Other);
     assert!(refused.err.contains("does --format match?"), "{}", refused.err);
-    std::fs::write(&file, "key\tvalue\n").expect("write file");
+    leave_unfinished(&file, "tsv", "key\tvalue\n");
     let refused = line("dump --resume --format tsv --prefix x").word(&file).at(&region).await;
     assert!(refused.err.contains("does not match --prefix"), "{}", refused.err);
-    assert_eq!(std::fs::read(&file).expect("there"), b"key\tvalue\n");
+    assert_eq!(
+        std::fs::read(dir.path().join("notes.tombolo-dump")).expect("there"),
+        b"key\tvalue\n"
+    );
     let refused = line("dump --resume").at(&region).await;
     assert_eq!(refused.exit, Exit::Usage);
 }
@@ -130,10 +147,10 @@ async fn a_dump_resumes_after_broken_streams() {
 }
 
 #[tokio::test]
-async fn the_last_of_several_records_with_one_key_wins() {
+async fn the_last_of_several_records_with_one_key_wins_if_that_is_allowed() {
     let region = Region::start(1).await;
     let text: String = (0..300).map(|n| format!("same\t{n}\nother-{n}\tx\n")).collect();
-    let load = line("load -").input(text).at(&region).await;
+    let load = line("load - --allow repeated-keys").input(text).at(&region).await;
     assert_eq!(load.exit, Exit::Ok, "{}", load.err);
     let values = region.values("default");
     let same = values.iter().find(|(key, _)| key == "same").expect("loaded");
@@ -175,11 +192,7 @@ async fn a_malformed_record_is_reported_with_file_and_line() {
     let text = "{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"b\"}\n";
     std::fs::write(&file, text).expect("write file");
     let load = line("load").word(&file).at(&region).await;
-    assert!(
-        load.err.contains("data.jsonl:2: key \"b\": neither `value` nor `value_b64`"),
-        "{}",
-        load.err
-    );
+    assert!(load.err.contains("data.jsonl:2: neither `value` nor `value_b64`"), "{}", load.err);
     let none = line("load /no/such/file").at(&region).await;
     assert_eq!(none.exit, Exit::Other);
     assert!(none.err.contains("/no/such/file: No such file"), "{}", none.err);

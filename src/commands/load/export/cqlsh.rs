@@ -6,13 +6,16 @@
 use super::item::Items;
 use super::tree::Json;
 use crate::load::options::InputOptions;
+use crate::load::rows::{COLUMNS_MAX, too_many_cells};
 use crate::load::sink::{Sink, Stop};
 use crate::load::source::Source;
 use std::io::BufRead;
 
-const ONE_LAYER: &str = "cqlsh has run on Python before 3.10, which doubles backslashes only once; add --escapes, and load all rows again";
-const TWO_LAYERS: &str =
-    "this backslash is doubled twice; leave out --escapes, and load all rows again";
+const ONE_LAYER: &str =
+    "a backslash is not doubled twice; if cqlsh has run on Python before 3.10, add --escapes";
+const TWO_LAYERS: &str = "a backslash is doubled twice; leave out --escapes";
+const OTHER_DIALECT: &str = "cqlsh does not write these quotes and backslashes with its default options; export \
+                             the table without QUOTE and ESCAPE, or as JSON for --format json --key-field";
 const HEADER: &str = "export the table WITH HEADER = true, or use --no-header";
 
 pub(in crate::load) fn read(
@@ -23,18 +26,29 @@ pub(in crate::load) fn read(
     let items = Items::new(options)?;
     sink.detected(&format!("an export of cqlsh{}", items.describe()))?;
     let (mut names, mut line) = (Vec::<String>::new(), Vec::new());
+    let delimiter = options.delimiter.unwrap_or(b',');
+    // Whether all rows so far can also be read with the other number of layers.
+    let mut fits_other = true;
     loop {
         source.begin_record();
         line.clear();
         if source.read_until(source.line_end, &mut line)? == 0 {
-            return Ok(());
+            return items.finish();
         }
         let text = str::from_utf8(&line).map_err(|_| "the row is not UTF-8".to_owned())?;
         let text = text.trim_end_matches(['\r', '\n']);
         if text.is_empty() {
             continue;
         }
-        let cells = cells(text, options.delimiter.unwrap_or(b',').into(), !options.escapes)?;
+        if fits_other && text.contains(['\\', '"']) {
+            fits_other = cells(text, delimiter.into(), options.escapes)?.is_some();
+        }
+        let cells =
+            cells(text, delimiter.into(), !options.escapes)?.ok_or(match options.escapes {
+                _ if !fits_other => OTHER_DIALECT,
+                true => TWO_LAYERS,
+                false => ONE_LAYER,
+            })?;
         if names.is_empty() && options.no_header {
             names = (1..=cells.len()).map(|number| number.to_string()).collect();
         } else if names.is_empty() {
@@ -61,41 +75,43 @@ pub(in crate::load) fn read(
     }
 }
 
-fn cells(row: &str, delimiter: char, is_doubled: bool) -> Result<Vec<String>, String> {
-    let (mut cells, mut cell, mut is_quoted) = (Vec::new(), String::new(), false);
-    let (mut rest, mut had_quotes) = (row.chars(), false);
-    // Before 3.10, Python put quotes around each cell with a backslash. Later, only around those with a delimiter.
-    let mut end = |cell: &str, had_quotes: bool| {
-        let shows_layers = cell.contains('\\') && !cell.contains(delimiter);
-        match (shows_layers && had_quotes == is_doubled, is_doubled) {
-            (true, true) => Err(ONE_LAYER),
-            (true, false) => Err(TWO_LAYERS),
-            (false, true) => unescaped(cell).ok_or(ONE_LAYER).map(|it| cells.push(it)),
-            (false, false) => {
-                unescaped(cell).ok_or("cqlsh writes no such escape").map(|it| cells.push(it))
-            }
+/// `None` if cqlsh does not write such a row.
+fn cells(mut row: &str, delimiter: char, is_doubled: bool) -> Result<Option<Vec<String>>, String> {
+    let mut cells = Vec::new();
+    while cells.len() < COLUMNS_MAX {
+        let Some((cell, rest)) = first_cell(row, delimiter, is_doubled) else { return Ok(None) };
+        cells.push(cell);
+        match rest.strip_prefix(delimiter) {
+            Some(rest) => row = rest,
+            None => return Ok(rest.is_empty().then_some(cells)),
         }
-    };
-    while let Some(character) = rest.next() {
-        match character {
-            '\\' => match rest.next() {
-                Some('"') => cell.push('"'),
-                Some('\\') if is_doubled => cell.push('\\'),
-                Some(other) if !is_doubled => cell.extend(['\\', other]),
-                _ => return Err(ONE_LAYER.to_owned()),
+    }
+    Err(too_many_cells())
+}
+
+/// Also returns what follows the cell.
+fn first_cell(row: &str, delimiter: char, is_doubled: bool) -> Option<(String, &str)> {
+    let quoted = row.strip_prefix('"');
+    let mut rest = quoted.unwrap_or(row).chars();
+    let mut cell = String::new();
+    while quoted.is_some() || !(rest.as_str().is_empty() || rest.as_str().starts_with(delimiter)) {
+        match rest.next()? {
+            '\\' => match rest.next()? {
+                '"' => cell.push('"'),
+                '\\' if is_doubled => cell.push('\\'),
+                other if !is_doubled => cell.extend(['\\', other]),
+                _ => return None,
             },
-            '"' => (is_quoted, had_quotes) = (!is_quoted, true),
-            _ if character == delimiter && !is_quoted => {
-                end(&std::mem::take(&mut cell), std::mem::take(&mut had_quotes))?;
-            }
-            _ => cell.push(character),
+            '"' if quoted.is_some() => break,
+            '"' => return None,
+            other => cell.push(other),
         }
     }
-    if is_quoted {
-        return Err("a quote is not closed".to_owned());
+    // Before 3.10, Python put quotes around each cell with a backslash. Later, only around those with a delimiter.
+    if cell.contains('\\') && !cell.contains(delimiter) && quoted.is_some() == is_doubled {
+        return None;
     }
-    end(&cell, had_quotes)?;
-    Ok(cells)
+    Some((unescaped(&cell)?, rest.as_str()))
 }
 
 /// Unlike in a dump, `\xHH` is a character, not a byte.

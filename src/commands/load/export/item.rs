@@ -1,25 +1,27 @@
 //! Chooses the key and the expiry of an item.
 
+use super::mongodb::key_digits;
 use super::tree::Json;
-use crate::lines::{Expiry, Record};
-use crate::load::options::{InputOptions, LoadFormat};
+use crate::lines::{Expiry, Record, UNIX_TIMES};
+use crate::load::options::{Allow, InputOptions, LoadFormat};
 use crate::load::sink::{Sink, Stop};
 use crate::output::unbase64;
 use std::cell::Cell;
 use std::time::{Duration, SystemTime};
 
 const YEAR: Duration = Duration::from_secs(31_557_600);
-const NO_TIME: &str = "the field with the expiry has another type, so the item does not expire";
-const FAR: &str =
-    "the expiry is over 500 years ahead, so the item does not expire; is it in milliseconds?";
-const OLD: &str = "the expiry is over five years ago, so the item does not expire, as in DynamoDB";
-const NO_FIELD: &str =
-    "this is the first item, and it lacks the field with the expiry, so it does not expire";
+const NO_TIME: &str = "the field with the expiry has another type than its database needs";
+const FAR: &str = "the expiry is over 500 years ahead; is it in milliseconds?";
+const OLD: &str = "the expiry is over five years ago, so DynamoDB ignores it";
+const EARLY: &str =
+    "the expiry is too small for a Unix time; for the seconds that are left, use --ttl-field";
 
 pub(super) struct Items<'a> {
     pub(super) options: &'a InputOptions,
     key_fields: Vec<&'a str>,
     is_first: Cell<bool>,
+    /// Whether an item had the field with the expiry.
+    has_expiry: Cell<bool>,
 }
 
 impl<'a> Items<'a> {
@@ -45,7 +47,7 @@ impl<'a> Items<'a> {
         {
             key_fields.push("_id");
         }
-        Ok(Self { options, key_fields, is_first: Cell::new(true) })
+        Ok(Self { options, key_fields, is_first: Cell::new(true), has_expiry: Cell::new(false) })
     }
 
     pub(super) fn describe(&self) -> String {
@@ -64,22 +66,23 @@ impl<'a> Items<'a> {
             true => Stop::Usage(problem),
             false => Stop::Record(problem),
         })?;
-        let mut load = || {
-            let (expiry, mut warning) = self.expiry(item)?;
-            let field = self.options.expires_field.as_ref().or(self.options.ttl_field.as_ref());
-            if is_first && field.is_some_and(|name| item.at(name).is_none()) {
-                warning = Some(NO_FIELD);
-            }
-            warning.map_or(Ok(()), |text| sink.warn(line, text))?;
-            let value = match self.options.value_column.as_deref().map(|name| field_of(item, name))
-            {
-                Some(Ok(Json::Text(text))) => text.clone(),
-                Some(other) => other.map_err(Stop::Usage)?.to_string(),
-                None => item.to_string(),
-            };
-            sink.record(line, Record { expiry, ..Record::new(key.clone().into(), value.into()) })
+        let expiry = self.expiry(item).map_err(|stop| stop.with_key(&key))?;
+        let value = match self.options.value_column.as_deref().map(|name| field_of(item, name)) {
+            Some(Ok(Json::Text(text))) => text.clone(),
+            Some(other) => other.map_err(Stop::Usage)?.to_string(),
+            None => item.to_string(),
         };
-        load().map_err(|stop| stop.with_key(|| Some(key.clone())))
+        sink.record(line, Record { expiry, ..Record::new(key.into(), value.into()) })
+    }
+
+    /// Call it after the last item.
+    pub(super) fn finish(&self) -> Result<(), Stop> {
+        match self.options.expires_field.as_ref().or(self.options.ttl_field.as_ref()) {
+            Some(name) if !(self.is_first.get() || self.has_expiry.get()) => {
+                self.options.doubt(Allow::LostExpiries, &format!("no item has the field `{name}`"))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn key(&self, item: &Json) -> Result<Vec<u8>, String> {
@@ -88,7 +91,7 @@ impl<'a> Items<'a> {
         };
         let (mut key, separator) = (Vec::new(), self.separator().as_bytes());
         for name in leading {
-            let part = [&key_part(item, name)?[..], separator].concat();
+            let part = [&key_part(item, name, self.options.format)?[..], separator].concat();
             // Otherwise two items could get one key.
             if part.windows(separator.len()).rev().skip(1).any(|it| it == separator) {
                 let separator = self.separator();
@@ -98,19 +101,19 @@ impl<'a> Items<'a> {
             }
             key.extend(part);
         }
-        key.extend(key_part(item, last)?);
+        key.extend(key_part(item, last, self.options.format)?);
         if key.is_empty() { Err(format!("the key, in `{last}`, is empty")) } else { Ok(key) }
     }
 
-    /// With a warning if the item seems to have one that its database ignores.
-    fn expiry(&self, item: &Json) -> Result<(Option<Expiry>, Option<&'static str>), String> {
+    fn expiry(&self, item: &Json) -> Result<Option<Expiry>, Stop> {
         let InputOptions { expires_field, expires_after, ttl_field, format, .. } = self.options;
         let Some(name) = expires_field.as_ref().or(ttl_field.as_ref()) else {
-            return Ok((expires_after.map(Expiry::After), None));
+            return Ok(expires_after.map(Expiry::After));
         };
         let is_set =
             |it: &&Json| !it.is("null") && !matches!(it, Json::Text(text) if text.is_empty());
-        let Some(value) = item.at(name).filter(is_set) else { return Ok((None, None)) };
+        let field = item.at(name).inspect(|_| self.has_expiry.set(true));
+        let Some(value) = field.filter(is_set) else { return Ok(None) };
         let seconds = || match value {
             Json::Text(text) | Json::Literal(text) => {
                 text.parse::<f64>().ok().filter(|it| it.is_finite())
@@ -123,7 +126,10 @@ impl<'a> Items<'a> {
             let ttl = seconds()
                 .filter(|it| *it >= 0.0)
                 .ok_or(format!("`{name}` is not a number of seconds"))?;
-            return Ok((Some(duration(ttl)).filter(|it| !it.is_zero()).map(Expiry::After), None));
+            if UNIX_TIMES.start <= ttl {
+                return Err(format!("`{name}` looks like a Unix time; use --expires-field").into());
+            }
+            return Ok(Some(duration(ttl)).filter(|it| !it.is_zero()).map(Expiry::After));
         }
         let in_seconds = || seconds().map(|it| SystemTime::UNIX_EPOCH + duration(it));
         let date = |it: &Json| {
@@ -140,18 +146,19 @@ impl<'a> Items<'a> {
             _ => in_seconds(),
         };
         let now = SystemTime::now();
-        Ok(match time.map(|time| time + expires_after.unwrap_or_default()) {
-            None => (None, Some(NO_TIME)),
-            Some(time) if now + 500 * YEAR < time => (None, Some(FAR)),
-            Some(time) if *format == LoadFormat::Dynamodb && time + 5 * YEAR < now => {
-                (None, Some(OLD))
-            }
-            Some(time) => (Some(Expiry::At(time.max(SystemTime::UNIX_EPOCH))), None),
-        })
+        let is_early = seconds().is_some_and(|seconds| seconds < UNIX_TIMES.start);
+        let problem = match time.map(|time| time + expires_after.unwrap_or_default()) {
+            None => NO_TIME,
+            Some(time) if now + 500 * YEAR < time => FAR,
+            Some(time) if *format == LoadFormat::Dynamodb && time + 5 * YEAR < now => OLD,
+            Some(_) if is_early => EARLY,
+            Some(time) => return Ok(Some(Expiry::At(time.max(SystemTime::UNIX_EPOCH)))),
+        };
+        self.options.doubt(Allow::LostExpiries, problem).map(|()| None)
     }
 }
 
-fn key_part(item: &Json, name: &str) -> Result<Vec<u8>, String> {
+fn key_part(item: &Json, name: &str, format: LoadFormat) -> Result<Vec<u8>, String> {
     let value = field_of(item, name)?;
     // MongoDB's binary values keep their wrapper.
     let wrapped = value.at("$binary.base64");
@@ -163,6 +170,11 @@ fn key_part(item: &Json, name: &str) -> Result<Vec<u8>, String> {
         }
         null if null.is("null") => {
             Err(format!("`{name}` is null, so it cannot be part of the key"))
+        }
+        Json::Literal(number) if format == LoadFormat::Mongodb => {
+            key_digits(number).map(String::into_bytes).ok_or_else(|| {
+                format!("`{name}` is the double {number}, whose exact digits are unknown; choose another --key-field")
+            })
         }
         Json::Text(text) | Json::Literal(text) | Json::Date(text) | Json::Binary(text) => {
             Ok(text.clone().into_bytes())
@@ -190,43 +202,40 @@ mod tests {
     use crate::load::{export, source::Source};
     use clap::{Args, FromArgMatches};
 
-    impl Sink for (Option<Expiry>, Option<&'static str>) {
+    impl Sink for Option<Expiry> {
         fn detected(&mut self, _: &str) -> Result<(), Stop> {
             Ok(())
         }
 
         fn record(&mut self, _: u64, record: Record) -> Result<(), Stop> {
-            self.0 = record.expiry;
-            Ok(())
-        }
-
-        fn warn(&mut self, _: u64, text: &'static str) -> Result<(), Stop> {
-            self.1 = Some(text);
+            *self = record.expiry;
             Ok(())
         }
     }
 
     #[test]
     fn each_system_states_an_expiry_in_its_way() {
-        let at = |seconds| {
-            (Some(Expiry::At(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))), None)
-        };
-        let after = |seconds| (Some(Expiry::After(Duration::from_secs(seconds))), None);
+        let at =
+            |seconds| Ok(Some(Expiry::At(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))));
+        let after = |seconds| Ok(Some(Expiry::After(Duration::from_secs(seconds))));
         let (dynamodb, mongodb) =
             ("dynamodb --expires-field t", "mongodb --expires-field t --expires-after 1h");
         for (flags, field, expected) in [
             (dynamodb, r#"{"N":"9000000000"}"#, at(9_000_000_000)),
-            (dynamodb, r#"{"N":"0"}"#, (None, Some(OLD))),
-            (dynamodb, r#"{"N":"1800000000000"}"#, (None, Some(FAR))),
-            (dynamodb, r#"{"S":"9000000000"}"#, (None, Some(NO_TIME))),
+            (dynamodb, r#"{"N":"0"}"#, Err(OLD)),
+            (dynamodb, r#"{"N":"1800000000000"}"#, Err(FAR)),
+            (dynamodb, r#"{"S":"9000000000"}"#, Err(NO_TIME)),
             (mongodb, r#"{"$date":"1970-01-01T00:01:00Z"}"#, at(3660)),
             (mongodb, r#"[{"$date":9000},1,{"$date":{"$numberLong":"2000"}}]"#, at(3602)),
-            (mongodb, r#""2020-01-01""#, (None, Some(NO_TIME))),
-            (mongodb, "null", (None, None)),
+            (mongodb, r#""2020-01-01""#, Err(NO_TIME)),
+            (mongodb, "null", Ok(None)),
             ("json --expires-field t", r#""1970-01-01 01:00:07.000+0100""#, at(7)),
-            ("json --expires-field other", "1", (None, Some(NO_FIELD))),
+            ("json --expires-field other", "1", Err("no item has the field `other`")),
+            ("json --expires-field t", "3600", Err(EARLY)),
+            ("json --expires-field t --allow lost-expiries", "0", Ok(None)),
+            ("json --ttl-field t", "1800000000", Err("use --expires-field")),
             ("json --ttl-field t", r#""60""#, after(60)),
-            ("json --ttl-field t", "0", (None, None)),
+            ("json --ttl-field t", "0", Ok(None)),
             ("json --expires-after 1m", "0", after(60)),
         ] {
             let command = InputOptions::augment_args(clap::Command::new("load"));
@@ -236,10 +245,13 @@ mod tests {
                     .unwrap();
             let key = if flags == dynamodb { r#"{"N":"1"}"# } else { "1" };
             let text = format!(r#"{{"k":{key},"t":{field}}}"#);
-            let mut found = (None, None);
-            export::read(&mut Source::new(std::io::Cursor::new(text)), &options, &mut found)
-                .unwrap();
-            assert_eq!(found, expected, "{flags}: {field}");
+            let mut found = None;
+            let mut source = Source::new(std::io::Cursor::new(text));
+            match (export::read(&mut source, &options, &mut found), expected) {
+                (Ok(()), Ok(expiry)) => assert_eq!(found, expiry, "{flags}: {field}"),
+                (Err(Stop::Record(problem)), Err(cause)) if problem.contains(cause) => {}
+                other => panic!("{flags}: {field}: {other:?}"),
+            }
         }
     }
 }

@@ -38,6 +38,19 @@ fn unwrapped(members: &[(String, Json)]) -> Option<Json> {
     }
 }
 
+/// The digits of a whole number that is written as a double, as in `7.0` or `5.1E+09`. Others stay as they are, unless
+/// they have an exponent. `None` for those, and for doubles so large that they lack digits.
+pub(super) fn key_digits(number: &str) -> Option<String> {
+    const EXACT_MAX: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
+    let has_exponent = number.contains(['e', 'E']);
+    let Some(double) =
+        number.parse::<f64>().ok().filter(|_| has_exponent || number.ends_with(".0"))
+    else {
+        return Some(number.to_owned());
+    };
+    (double.fract() == 0.0 && double.abs() < EXACT_MAX).then(|| format!("{double:.0}"))
+}
+
 fn date(milliseconds: i64) -> Option<Json> {
     let time = DateTime::from_timestamp_millis(milliseconds)?;
     Some(Json::Date(time.to_rfc3339_opts(SecondsFormat::Millis, true)))

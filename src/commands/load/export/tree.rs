@@ -1,12 +1,13 @@
 //! JSON that keeps the digits of its numbers and the order of its members.
 
 use crate::lines::problem_of;
-use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use std::fmt;
 
 /// Deeper than the limits of DynamoDB and MongoDB, with their wrappers.
 const DEPTH_MAX: usize = 256;
+/// Maximum number of values in an item, at any depth. Each takes about 100 bytes of memory.
+const VALUES_MAX: usize = 2_000_000;
 
 pub(super) enum Json {
     Text(String),
@@ -21,29 +22,7 @@ pub(super) enum Json {
 
 impl Json {
     pub(super) fn parse(raw: &RawValue) -> Result<Self, String> {
-        Self::nested(raw.get(), 0).map_err(|error| problem_of(&error))
-    }
-
-    fn nested(text: &str, depth: usize) -> serde_json::Result<Self> {
-        if DEPTH_MAX < depth {
-            return Err(serde::de::Error::custom(format!(
-                "more than {DEPTH_MAX} levels are nested"
-            )));
-        }
-        let inner = |raw: &RawValue| Self::nested(raw.get(), depth + 1);
-        Ok(match text.as_bytes().first() {
-            Some(b'"') => Self::Text(serde_json::from_str(text)?),
-            Some(b'[') => {
-                let items: Vec<&RawValue> = serde_json::from_str(text)?;
-                Self::Array(items.into_iter().map(inner).collect::<Result<_, _>>()?)
-            }
-            Some(b'{') => {
-                let members = serde_json::Deserializer::from_str(text).deserialize_map(Members)?;
-                let members = members.into_iter().map(|(name, raw)| Ok((name, inner(raw)?)));
-                Self::Object(members.collect::<serde_json::Result<_>>()?)
-            }
-            _ => Self::Literal(text.to_owned()),
-        })
+        Parser { rest: raw.get(), values: 0 }.value(0)
     }
 
     /// `None` unless the text is a number of JSON.
@@ -104,16 +83,53 @@ impl fmt::Display for Json {
     }
 }
 
-struct Members;
+/// Takes apart a text that is known to be JSON.
+struct Parser<'a> {
+    rest: &'a str,
+    values: usize,
+}
 
-impl<'de> Visitor<'de> for Members {
-    type Value = Vec<(String, &'de RawValue)>;
-
-    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("an object")
+impl Parser<'_> {
+    fn value(&mut self, depth: usize) -> Result<Json, String> {
+        self.values += 1;
+        if VALUES_MAX < self.values {
+            return Err(format!("the item exceeds the limit of {VALUES_MAX} values"));
+        }
+        if DEPTH_MAX < depth {
+            return Err(format!("the item exceeds the limit of {DEPTH_MAX} nested levels"));
+        }
+        if self.skip('[') {
+            let mut items = Vec::new();
+            while !self.skip(']') {
+                items.push(self.value(depth + 1)?);
+            }
+            Ok(Json::Array(items))
+        } else if self.skip('{') {
+            let mut members = Vec::new();
+            while !self.skip('}') {
+                members.push((self.string()?, self.value(depth + 1)?));
+            }
+            Ok(Json::Object(members))
+        } else if self.rest.starts_with('"') {
+            self.string().map(Json::Text)
+        } else {
+            let length = self.rest.bytes().take_while(|byte| !b" \t\r\n,]}".contains(byte)).count();
+            let (literal, rest) = self.rest.split_at(length);
+            self.rest = rest;
+            Ok(Json::Literal(literal.to_owned()))
+        }
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        std::iter::from_fn(|| map.next_entry().transpose()).collect()
+    /// Skips to the next token, and over it if it is this bracket.
+    fn skip(&mut self, bracket: char) -> bool {
+        self.rest = self.rest.trim_start_matches([' ', '\t', '\r', '\n', ',', ':']);
+        self.rest.strip_prefix(bracket).map(|rest| self.rest = rest).is_some()
+    }
+
+    fn string(&mut self) -> Result<String, String> {
+        let mut strings = serde_json::Deserializer::from_str(self.rest).into_iter();
+        let string = strings.next().ok_or("expected a string")?.map_err(|error| problem_of(&error));
+        self.rest = &self.rest[strings.byte_offset()..];
+        string
     }
 }

@@ -26,10 +26,6 @@ async fn dynamodb_is_read_from_an_export_a_scan_or_its_items() {
         refuses("a.json", &text, 0, "--format dynamodb").await;
         refuses("a.json --key-field user", &text, 0, "--format dynamodb").await;
     }
-    let page = format!(
-        "{{\"Count\":1,\"Items\":[{ORDER}],\"LastEvaluatedKey\":{{\"id\":{{\"N\":\"7\"}}}}}}"
-    );
-    assert!(loads(DYNAMODB, page, &[("ada/7", PLAIN_ORDER)]).await.contains("more items"));
     let binary = r#"{"Item":{"k":{"B":"YWRh"}}}"#;
     loads("a.json --format dynamodb --key-field k", binary, &[("ada", r#"{"k":"YWRh"}"#)]).await;
 }
@@ -42,7 +38,6 @@ async fn the_other_json_exports_are_read_and_named_without_their_format() {
         ("mongodb", r#"[{"_id":1}]"#, ("1", r#"{"_id":1}"#)),
         ("mongodb", r#"{"_id":1,"n":{"S":"3"}}"#, ("1", r#"{"_id":1,"n":{"S":"3"}}"#)),
         ("mongodb", BINARY_ID, ("ada", BINARY_ID)),
-        ("couchdb", COUCH, ("ada", r#"{"_id":"ada","n":1.0}"#)),
         ("couchdb", r#"[{"_id":"a","_rev":"1-a"}]"#, ("a", r#"{"_id":"a"}"#)),
         ("consul", CONSUL, ("db/port", "5432")),
     ] {
@@ -50,6 +45,10 @@ async fn the_other_json_exports_are_read_and_named_without_their_format() {
         refuses("a.json", text, 0, &format!("--format {format}")).await;
         refuses("a.json --key-field key", text, 0, &format!("--format {format}")).await;
     }
+    refuses("a.json", COUCH, 0, "--format couchdb").await;
+    refuses("a.json --format couchdb", COUCH, 0, "a.json:2: this is a design document").await;
+    let ada = [("ada", r#"{"_id":"ada","n":1.0}"#)];
+    loads("a.json --format couchdb --allow lost-designs", COUCH, &ada).await;
     let nested = r#"{"a":{"b":1},"c":"x/y"}"#;
     loads("a.json --key-field a.b --key-field c", nested, &[("1/x/y", nested)]).await;
 }
@@ -65,7 +64,13 @@ async fn cqlsh_has_one_or_two_layers_of_backslashes() {
         loads(&command, &table, &[("1", text), ("2", "")]).await;
         refuses("a.csv --key-column id", &table, 0, "--format cqlsh").await;
     }
-    refuses("a.csv --format cqlsh --key-field id", "id,note\n1,a\\nb\n", 0, "--escapes").await;
+    // Neither option fits these, so neither is advised.
+    for rows in ["1,C:\\temp\n", "1,C:\\\\temp\n2,\"say \"\"hi\"\", then go\"\n", "1,C:\\\\Users\n"]
+    {
+        let command = "a.csv --format cqlsh --key-field id";
+        let err = refuses(command, format!("id,note\n{rows}"), 0, "with its default options").await;
+        assert!(!err.contains("--escapes"), "{err}");
+    }
     let (old, new) = ("id,note\n1,\"C:\\\\temp\"\n", "id,note\n1,C:\\\\\\\\temp\n");
     refuses("a.csv --format cqlsh --key-field id", old, 0, "add --escapes").await;
     refuses("a.csv --format cqlsh --key-field id --escapes", new, 0, "leave out --escapes").await;
@@ -73,8 +78,6 @@ async fn cqlsh_has_one_or_two_layers_of_backslashes() {
     refuses("a.csv --format cqlsh --key-field id", "1,a\n2,b\n", 0, "HEADER = true").await;
     let command = "a.csv --format cqlsh --no-header --key-field 1 --key-field 2";
     loads(command, "a,007\n", &[("a/007", r#"{"1":"a","2":"007"}"#)]).await;
-    let err = loads("a.csv", "key,value\ntv,27\\\" wide\n", &[("tv", "27\\\" wide")]).await;
-    assert!(err.contains("--format cqlsh"), "{err}");
 }
 
 #[tokio::test]
@@ -93,15 +96,17 @@ async fn wrong_keys_and_values_are_named() {
         ("a --format consul --key-field a", CONSUL, "no fields"),
         ("a.csv --key-field a", "a,b\n1,2\n", "--key-column"),
         ("a --key-field k --ttl-field t", r#"{"k":1,"t":"soon"}"#, "not a number of seconds"),
-        ("a.json", r#"{"key":"a","value":{"x": NaN}}"#, "key \"a\": `NaN` is not JSON"),
+        ("a.json", r#"{"key":"a","value":{"x": NaN}}"#, "a.json:1: `NaN` is not JSON"),
         ("a --format mongodb", r#"{"_id":1,"x":-Infinity}"#, "`Infinity` is not JSON"),
     ] {
         refuses(command, text, 0, cause).await;
     }
-    let twice = "{\"key\":{\"S\":\"a\"},\"value\":1}\n".repeat(2);
-    let err = loads("a.json", twice, &[(r#"{"S":"a"}"#, "1")]).await;
-    assert!(
-        err.contains("the key is an object") && err.contains(":2: an earlier row has the same key"),
-        "{err}"
-    );
+}
+
+#[tokio::test]
+async fn a_whole_id_that_mongodb_holds_as_a_double_keeps_its_digits() {
+    let items = ["{\"_id\":5.123456789E+09}", "{\"_id\":7E+09}", "{\"_id\":8.0}", "{\"_id\":8.5}"];
+    let keys = ["5123456789", "7000000000", "8", "8.5"];
+    loads("a --format mongodb", items.concat(), &Vec::from_iter(keys.into_iter().zip(items))).await;
+    refuses("a --format mongodb", r#"{"_id":1.2345678901234568E+18}"#, 0, "exact digits").await;
 }

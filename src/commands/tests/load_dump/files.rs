@@ -1,6 +1,6 @@
 //! What load and dump do to files: names, earlier dumps, and saved progress.
 
-use super::{exists, numbered};
+use super::{exists, leave_unfinished, numbered};
 use crate::harness::line;
 use std::fs;
 use std::io::Write;
@@ -32,7 +32,11 @@ async fn both_commands_choose_format_and_compression_by_the_name() {
         let file = dir.path().join(name);
         assert_eq!(line("dump").word(&file).at(&region).await.exit, Exit::Ok);
         assert!(fs::read(&file).unwrap().starts_with(start), "{name}");
-        let load = line("load -n").word(name).word(&file).at(&region).await;
+        let load = line(if name.contains("tsv") { "load --escapes -n" } else { "load -n" })
+            .word(name)
+            .word(&file)
+            .at(&region)
+            .await;
         assert_eq!(region.values(name), region.values("default"), "{}", load.err);
     }
     assert_eq!(dir.path().read_dir().unwrap().count(), 5);
@@ -84,12 +88,13 @@ async fn a_dump_that_cannot_be_resumed_is_not_truncated() {
         ("a.jsonl.gz", "{\"key"),
     ] {
         let file = dir.path().join(name);
-        fs::write(&file, text).unwrap();
+        leave_unfinished(&file, "jsonl", text);
         assert_ne!(line("dump --resume").word(&file).at(&region).await.exit, Exit::Ok, "{name}");
-        assert_eq!(fs::read_to_string(&file).unwrap(), text);
+        let unfinished = dir.path().join(format!("{name}.tombolo-dump"));
+        assert_eq!(fs::read_to_string(unfinished).unwrap(), text);
     }
     let endless = dir.path().join("zeros.tsv");
-    fs::File::create(&endless).unwrap().set_len(1 << 30).unwrap();
+    fs::File::create(dir.path().join("zeros.tsv.tombolo-dump")).unwrap().set_len(1 << 30).unwrap();
     let refused = line("dump --resume").word(&endless).at(&region).await;
     assert!(refused.err.contains("exceeds the limit of 100 MiB"), "{}", refused.err);
 }
@@ -112,7 +117,10 @@ async fn a_load_is_not_resumed_with_other_records() {
         fs::write(&file, text).unwrap();
         line(command).word(&file).at(&region).await
     };
-    assert_eq!(load("load", BAD_LINE_4).await.exit, Exit::Other);
+    let stream = async |text: &str| {
+        line("load - --resume-file").word(&progress).input(text).at(&region).await.exit
+    };
+    assert_eq!(stream(BAD_LINE_4).await, Exit::Other);
     for changed in ["a\t1\nb\t9\nc\t3\nd\t4\n", "a\t1\nb\t2\n"] {
         let refused = load("load --resume", changed).await;
         assert_eq!(refused.exit, Exit::Usage, "{}", refused.err);
@@ -121,8 +129,8 @@ async fn a_load_is_not_resumed_with_other_records() {
     assert_eq!(region.values("default").len(), 3);
 
     // The digest continues over several runs.
-    assert_eq!(load("load --resume", BAD_LINE_4).await.exit, Exit::Other);
-    assert_eq!(load("load --resume", "a\t1\r\nb\t2\nc\t3\nd\t4\nbad\n").await.exit, Exit::Other);
+    assert_eq!(stream(BAD_LINE_4).await, Exit::Other);
+    assert_eq!(stream("a\t1\r\nb\t2\nc\t3\nd\t4\nbad\n").await, Exit::Other);
     assert_eq!(load("load --resume", "a\t0\nb\t2\nc\t3\nd\t4\n").await.exit, Exit::Usage);
 
     assert_eq!(load("load", "a\t1\nb\t2\nc\t3\nd\t4\n").await.exit, Exit::Ok);
@@ -130,11 +138,15 @@ async fn a_load_is_not_resumed_with_other_records() {
     assert_eq!(load("load --resume", &numbered(5)).await.exit, Exit::Ok);
     assert_eq!(region.values("default").len(), 9);
 
-    // As earlier releases have saved it.
+    // Without a digest, a changed input could not be noticed.
     fs::write(&progress, r#"{"records":1,"namespace":"default"}"#).unwrap();
     let resumed = load("load --resume", "x\t1\ny\t2\n").await;
-    assert!(resumed.err.contains("a changed input cannot be noticed"), "{}", resumed.err);
-    assert_eq!(region.values("default").len(), 10);
+    assert!(
+        resumed.exit == Exit::Other && resumed.err.contains("delete this file"),
+        "{}",
+        resumed.err
+    );
+    assert_eq!(region.values("default").len(), 9);
 }
 
 #[tokio::test]
@@ -153,9 +165,9 @@ async fn an_unfinished_dump_is_continued_only_with_its_options() {
     let resume =
         async |args: &str| line(&format!("dump --resume {args}")).word(&file).at(&region).await;
 
-    for other in ["-n b", "-n a --siblings", "-n a --prefix k"] {
+    for other in ["-n b", "-n a --newest", "-n a --prefix k"] {
         let refused = resume(other).await;
-        let cause = "begun with `--namespace a --format jsonl`";
+        let cause = "begun with `namespace a of region us (7) in cluster fake, --format jsonl`";
         assert!(refused.exit == Exit::Other && refused.err.contains(cause), "{}", refused.err);
     }
     fs::remove_file(&saved).unwrap();
@@ -167,5 +179,8 @@ async fn an_unfinished_dump_is_continued_only_with_its_options() {
     assert!(resumed.exit == Exit::Ok && !resumed.err.contains("warning"), "{}", resumed.err);
     assert_eq!(fs::read(&file).unwrap(), line("dump -n a").at(&region).await.out);
     assert_eq!(dir.path().read_dir().unwrap().count(), 1);
-    assert!(resume("-n a").await.err.contains("cannot be checked"));
+
+    // A finished file may come from anywhere.
+    assert_eq!(resume("-n b").await.exit, Exit::Ok);
+    assert_eq!(fs::read(&file).unwrap(), line("dump -n b").at(&region).await.out);
 }
