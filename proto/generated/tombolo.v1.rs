@@ -10819,6 +10819,9 @@ pub struct UpdateNamespaceRequest {
     /// Confirms that indexes are removed, or get another definition.
     #[prost(bool, tag = "10")]
     pub drop_indexes: bool,
+    /// The schema comes from a backup, so it is accepted even if some of its keywords check nothing.
+    #[prost(bool, tag = "11")]
+    pub restores_schema: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateNamespaceResponse {
@@ -12660,6 +12663,8 @@ pub enum ConflictCause {
     /// The namespace's `hold` ended, and its merge function combined the value with the others. The winner is the
     /// result, which may be a deletion.
     Merged = 5,
+    /// The key had several concurrent values, and a put without a context replaced them.
+    Blind = 6,
 }
 impl ConflictCause {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -12674,6 +12679,7 @@ impl ConflictCause {
             Self::Deadline => "CONFLICT_CAUSE_DEADLINE",
             Self::Epoch => "CONFLICT_CAUSE_EPOCH",
             Self::Merged => "CONFLICT_CAUSE_MERGED",
+            Self::Blind => "CONFLICT_CAUSE_BLIND",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -12685,6 +12691,7 @@ impl ConflictCause {
             "CONFLICT_CAUSE_DEADLINE" => Some(Self::Deadline),
             "CONFLICT_CAUSE_EPOCH" => Some(Self::Epoch),
             "CONFLICT_CAUSE_MERGED" => Some(Self::Merged),
+            "CONFLICT_CAUSE_BLIND" => Some(Self::Blind),
             _ => None,
         }
     }
@@ -15191,7 +15198,7 @@ pub struct HistoryWrite {
     pub hybrid_time: u64,
     #[prost(enumeration = "HistoryKind", tag = "5")]
     pub kind: i32,
-    /// The written value, or its beginning. Absent unless `kind` is PUT.
+    /// The written value, or its beginning. Absent unless `kind` is PUT, and with `value_withheld`.
     #[prost(message, optional, tag = "6")]
     pub value: ::core::option::Option<Value>,
     /// The length of the whole value.
@@ -15229,6 +15236,10 @@ pub struct HistoryWrite {
     /// Absent if the change log no longer has the write, and below release level 5.
     #[prost(message, optional, tag = "18")]
     pub stamp: ::core::option::Option<Stamp>,
+    /// `value`, and the entry of a set in `element`, are left out: the value has expired, or it was replaced or deleted,
+    /// and the caller may not write the key.
+    #[prost(bool, tag = "19")]
+    pub value_withheld: bool,
 }
 /// Who made a write, and when.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
