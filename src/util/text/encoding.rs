@@ -29,7 +29,9 @@ impl<R: Read> Decoder<R> {
             [0xff, 0xfe, 0, 0] | [0, 0, 0xfe, 0xff] => return Err(ReadError::OtherEncoding),
             [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => true,
             // These would pass as UTF-8.
-            [1.., 0, 1.., 0] | [0, 1.., 0, 1..] => return Err(ReadError::OtherEncoding),
+            [1..=255, 0, 1..=255, 0] | [0, 1..=255, 0, 1..=255] => {
+                return Err(ReadError::OtherEncoding);
+            }
             _ => false,
         };
         let input = Cursor::new(head).chain(input);
