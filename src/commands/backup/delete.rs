@@ -6,7 +6,7 @@ use tombolo_backup::{Chain, Target};
 use tombolo_text::printable;
 
 use crate::consent::{Consent, Harm};
-use crate::ctl::confirm::{confirm, is_interactive};
+use crate::ctl::confirm::confirm_named;
 use crate::exit::Failure;
 use crate::io::Io;
 
@@ -34,14 +34,8 @@ impl Delete<'_> {
             others.map(|folder| Harm::Loss.of(format!("this also deletes {}", describe(folder)))),
         );
         self.consent.check(&harms, "deleted", io)?;
-        if harms.is_empty() && !self.yes && is_interactive(io) {
-            confirm(
-                &format!("This deletes {}.\nType yes to continue", describe(name)),
-                "yes",
-                "deleted",
-                io,
-            )?;
-        }
+        let is_confirmed = self.yes || !harms.is_empty();
+        confirm_named(&format!("deletes {}", describe(name)), is_confirmed, "deleted", io)?;
         Ok(Chain::delete_folders(target, &folders).await?)
     }
 }
