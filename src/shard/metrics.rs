@@ -217,14 +217,15 @@ impl Shards {
     /// A namespace that only some regions hold is not in the backups of the others.
     fn write_namespace_backups(&self, out: &mut Exposition<'_>) -> fmt::Result {
         let catalog = self.catalog().current();
-        let last_backup = |&region| {
+        let last_backup = |region| {
             let backups = self.catalog().backups_of(&self.topology().region_name(region))?;
             Some(backups.complete?.begun)
         };
         let rows = catalog.iter().filter_map(|namespace| {
             let listed = self.topology().policies.of(namespace.id)?;
             let holders = listed.policy.version.settings.regions.as_ref()?;
-            let last = holders.iter().filter_map(last_backup).fold(namespace.created, Ord::max);
+            let last =
+                holders.iter().copied().filter_map(last_backup).fold(namespace.created, Ord::max);
             Some(([&namespace.name], self.seconds_since(last)))
         });
         out.each(["namespace"], rows).gauge(
