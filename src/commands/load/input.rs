@@ -138,7 +138,6 @@ impl Reader {
                 Err(Failure::Other(of_line(source.record_line, &problem)))
             }
             Err(Stop::Line(line, problem)) => Err(Failure::Other(of_line(line, &problem))),
-            Err(Stop::Input(problem)) => Err(Failure::Other(of_input(&problem))),
             Err(Stop::Usage(problem)) => Err(Failure::Usage(of_input(&problem))),
         }
     }

@@ -12,8 +12,6 @@ pub(super) enum Stop {
     Record(String),
     /// The same, for what begins in this line.
     Line(u64, String),
-    /// The input as a whole cannot be read.
-    Input(String),
     /// The input does not fit the options.
     Usage(String),
     /// Nobody waits for more records.
