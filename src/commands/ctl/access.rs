@@ -189,7 +189,7 @@ Examples:
         user: String,
         /// How long the token is valid [default: 90d]
         #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
-        ttl: Option<std::time::Duration>,
+        ttl: Option<Duration>,
         /// Allow only this, and only if the user may do it; repeat or separate by commas
         #[arg(long = "grant", value_name = "GRANT", value_delimiter = ',')]
         grants: Vec<String>,
