@@ -17,7 +17,7 @@ use crate::io::Io;
 
 /// The kinds of harm, as `--accept` names them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Harm {
+pub(crate) enum Harm {
     /// Data is lost, or can no longer be restored
     Loss,
     /// Stored values are replaced
