@@ -22,7 +22,7 @@ mod sweep;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 
@@ -32,8 +32,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Command, Dot, HybridTime, MemberState, Members, NamespaceId, RegionId, RequestId, Rule,
-    VersionVector,
+    Command, Dot, HybridTime, MemberState, Members, NamespaceId, RegionId, Rule, VersionVector,
     catalog::Namespace,
     command::{Close, Collect, Expire, Settle, Trim},
     document::may_be_extended,

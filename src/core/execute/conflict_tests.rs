@@ -119,8 +119,7 @@ fn replaced_values_are_not_recorded_as_lost() {
 #[test]
 fn every_region_records_the_siblings_that_a_put_without_a_context_replaces() {
     let run_at = |level, values: u64, content: Content, context: Option<VersionVector>| {
-        let mut us = MemoryState::default();
-        us.level = level;
+        let mut us = MemoryState { level, ..MemoryState::default() };
         (1..=values).for_each(|number| put_blind(&mut us, 1, number, format!("v{number}")));
         run(&mut us, &write(1, 20, Rule::Siblings, content, context));
         let mut eu = MemoryState::default();

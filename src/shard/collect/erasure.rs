@@ -19,8 +19,8 @@ use tombolo_storage::{ErasureSearches, Search};
 use tombolo_tasks::{Pass, blocking};
 
 use super::{
-    CONFLICTS_PER_COMMAND, Cleaner, PROPOSAL_TIMEOUT, TOMBSTONES_PER_COMMAND, commands,
-    late::LateLimit, pace, sweep::Skipped,
+    Cleaner, PROPOSAL_TIMEOUT, TOMBSTONES_PER_COMMAND, commands, late::LateLimit,
+    ledger::CONFLICTS_PER_COMMAND, pace, sweep::Skipped,
 };
 use crate::{
     catalog::{NamespaceErasures, read_erasures},

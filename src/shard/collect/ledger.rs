@@ -11,7 +11,7 @@ use super::{Cleaner, commands};
 use crate::error::ShardError;
 
 /// Every replica reads each conflict before it removes it.
-const CONFLICTS_PER_COMMAND: usize = 1024;
+pub(super) const CONFLICTS_PER_COMMAND: usize = 1024;
 /// The passes over old conflicts in one retention time. Each reads all that await a review.
 const PASSES_PER_RETENTION: u32 = 100;
 
