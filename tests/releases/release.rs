@@ -217,7 +217,9 @@ impl Release {
 
     /// Starts a node with the configuration of the release, and a new log.
     pub(super) fn start(&mut self, node: &str, arguments: &[&str]) {
-        self.spawn(node, &[&["--config", &format!("{node}.toml")], arguments].concat());
+        let (_, port) = self.history.nodes.iter().find(|(name, _)| *name == node).unwrap();
+        let moved = format!("--set=moved_from={RECORDED_HOST}:{}", port + 2);
+        self.spawn(node, &[&["--config", &format!("{node}.toml"), &moved], arguments].concat());
     }
 
     /// Issues certificates into `certs`, and starts the node of eu with them.
