@@ -32,7 +32,7 @@ use tombolo_storage::ScanRange;
 use tonic::Status;
 
 use super::Scan;
-use crate::{kv::KvApi, values::Scope};
+use crate::kv::KvApi;
 
 /// What a query adds to its scan.
 pub(super) struct Query {
