@@ -1086,7 +1086,7 @@ func (x *Revision) GetIndex() uint64 {
 
 // Makes a write safe to repeat: it is applied once, and a repeated request returns the outcome of the
 // first one. If two regions execute the same request concurrently, clients see one version. A region
-// keeps outcomes for ten minutes, and at most 16,384 per client and shard; see docs/reference/request-ids.md.
+// keeps outcomes for ten minutes, and for a day if the number is at least 2^40; see docs/reference/request-ids.md.
 type RequestId struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A random number other than zero, chosen once by each client instance.

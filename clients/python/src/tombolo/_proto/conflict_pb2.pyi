@@ -22,6 +22,7 @@ class ConflictCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CONFLICT_CAUSE_DEADLINE: _ClassVar[ConflictCause]
     CONFLICT_CAUSE_EPOCH: _ClassVar[ConflictCause]
     CONFLICT_CAUSE_MERGED: _ClassVar[ConflictCause]
+    CONFLICT_CAUSE_BLIND: _ClassVar[ConflictCause]
 
 class ReviewOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -49,6 +50,7 @@ CONFLICT_CAUSE_BOUND: ConflictCause
 CONFLICT_CAUSE_DEADLINE: ConflictCause
 CONFLICT_CAUSE_EPOCH: ConflictCause
 CONFLICT_CAUSE_MERGED: ConflictCause
+CONFLICT_CAUSE_BLIND: ConflictCause
 REVIEW_OUTCOME_UNSPECIFIED: ReviewOutcome
 REVIEW_OUTCOME_KEPT: ReviewOutcome
 REVIEW_OUTCOME_RESTORED: ReviewOutcome

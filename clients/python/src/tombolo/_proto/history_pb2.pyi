@@ -71,7 +71,7 @@ class GetHistoryResponse(_message.Message):
     def __init__(self, writes: _Optional[_Iterable[_Union[HistoryWrite, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., complete: _Optional[bool] = ..., complete_since: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., rule: _Optional[_Union[_namespace_pb2.Rule, str]] = ..., region: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class HistoryWrite(_message.Message):
-    __slots__ = ("dot", "origin_region", "write_time", "hybrid_time", "kind", "value", "value_bytes", "value_truncated", "expire_time", "state", "supersedes", "overwritten_by", "lost_to", "cause", "conflict_id", "review", "element", "stamp")
+    __slots__ = ("dot", "origin_region", "write_time", "hybrid_time", "kind", "value", "value_bytes", "value_truncated", "expire_time", "state", "supersedes", "overwritten_by", "lost_to", "cause", "conflict_id", "review", "element", "stamp", "value_withheld")
     DOT_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_REGION_FIELD_NUMBER: _ClassVar[int]
     WRITE_TIME_FIELD_NUMBER: _ClassVar[int]
@@ -90,6 +90,7 @@ class HistoryWrite(_message.Message):
     REVIEW_FIELD_NUMBER: _ClassVar[int]
     ELEMENT_FIELD_NUMBER: _ClassVar[int]
     STAMP_FIELD_NUMBER: _ClassVar[int]
+    VALUE_WITHHELD_FIELD_NUMBER: _ClassVar[int]
     dot: _types_pb2.Dot
     origin_region: str
     write_time: _timestamp_pb2.Timestamp
@@ -108,7 +109,8 @@ class HistoryWrite(_message.Message):
     review: _conflict_pb2.ConflictReview
     element: _watch_pb2.Element
     stamp: Stamp
-    def __init__(self, dot: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., origin_region: _Optional[str] = ..., write_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., hybrid_time: _Optional[int] = ..., kind: _Optional[_Union[HistoryKind, str]] = ..., value: _Optional[_Union[_types_pb2.Value, _Mapping]] = ..., value_bytes: _Optional[int] = ..., value_truncated: _Optional[bool] = ..., expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[_Union[HistoryState, str]] = ..., supersedes: _Optional[_Iterable[_Union[_types_pb2.Dot, _Mapping]]] = ..., overwritten_by: _Optional[_Union[HistoryReference, _Mapping]] = ..., lost_to: _Optional[_Union[HistoryReference, _Mapping]] = ..., cause: _Optional[_Union[_conflict_pb2.ConflictCause, str]] = ..., conflict_id: _Optional[str] = ..., review: _Optional[_Union[_conflict_pb2.ConflictReview, _Mapping]] = ..., element: _Optional[_Union[_watch_pb2.Element, _Mapping]] = ..., stamp: _Optional[_Union[Stamp, _Mapping]] = ...) -> None: ...
+    value_withheld: bool
+    def __init__(self, dot: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., origin_region: _Optional[str] = ..., write_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., hybrid_time: _Optional[int] = ..., kind: _Optional[_Union[HistoryKind, str]] = ..., value: _Optional[_Union[_types_pb2.Value, _Mapping]] = ..., value_bytes: _Optional[int] = ..., value_truncated: _Optional[bool] = ..., expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., state: _Optional[_Union[HistoryState, str]] = ..., supersedes: _Optional[_Iterable[_Union[_types_pb2.Dot, _Mapping]]] = ..., overwritten_by: _Optional[_Union[HistoryReference, _Mapping]] = ..., lost_to: _Optional[_Union[HistoryReference, _Mapping]] = ..., cause: _Optional[_Union[_conflict_pb2.ConflictCause, str]] = ..., conflict_id: _Optional[str] = ..., review: _Optional[_Union[_conflict_pb2.ConflictReview, _Mapping]] = ..., element: _Optional[_Union[_watch_pb2.Element, _Mapping]] = ..., stamp: _Optional[_Union[Stamp, _Mapping]] = ..., value_withheld: _Optional[bool] = ...) -> None: ...
 
 class Stamp(_message.Message):
     __slots__ = ("time", "user", "client", "by_region", "plan")

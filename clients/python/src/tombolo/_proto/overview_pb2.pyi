@@ -200,16 +200,18 @@ class NamespaceAtRisk(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., writes: _Optional[int] = ..., oldest_seconds: _Optional[float] = ..., only_holder: _Optional[bool] = ...) -> None: ...
 
 class NodeOverview(_message.Message):
-    __slots__ = ("node", "shards_led", "disk_free_bytes", "start_time")
+    __slots__ = ("node", "shards_led", "disk_free_bytes", "start_time", "stop_risks")
     NODE_FIELD_NUMBER: _ClassVar[int]
     SHARDS_LED_FIELD_NUMBER: _ClassVar[int]
     DISK_FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
     START_TIME_FIELD_NUMBER: _ClassVar[int]
+    STOP_RISKS_FIELD_NUMBER: _ClassVar[int]
     node: _cluster_pb2.Node
     shards_led: int
     disk_free_bytes: int
     start_time: _timestamp_pb2.Timestamp
-    def __init__(self, node: _Optional[_Union[_cluster_pb2.Node, _Mapping]] = ..., shards_led: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., start_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    stop_risks: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, node: _Optional[_Union[_cluster_pb2.Node, _Mapping]] = ..., shards_led: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., start_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., stop_risks: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class NamespaceTraffic(_message.Message):
     __slots__ = ("namespace", "peer_region", "change_bytes", "repair_bytes", "report_bytes", "bytes_per_second")

@@ -492,28 +492,34 @@ class AddRegionResponse(_message.Message):
     def __init__(self, region: _Optional[_Union[Region, _Mapping]] = ...) -> None: ...
 
 class FenceRegionRequest(_message.Message):
-    __slots__ = ("name",)
+    __slots__ = ("name", "require_handover")
     NAME_FIELD_NUMBER: _ClassVar[int]
+    REQUIRE_HANDOVER_FIELD_NUMBER: _ClassVar[int]
     name: str
-    def __init__(self, name: _Optional[str] = ...) -> None: ...
+    require_handover: bool
+    def __init__(self, name: _Optional[str] = ..., require_handover: _Optional[bool] = ...) -> None: ...
 
 class FenceRegionResponse(_message.Message):
-    __slots__ = ("region", "sole_holder_of", "home_of")
+    __slots__ = ("region", "sole_holder_of", "home_of", "unreplicated_writes")
     REGION_FIELD_NUMBER: _ClassVar[int]
     SOLE_HOLDER_OF_FIELD_NUMBER: _ClassVar[int]
     HOME_OF_FIELD_NUMBER: _ClassVar[int]
+    UNREPLICATED_WRITES_FIELD_NUMBER: _ClassVar[int]
     region: Region
     sole_holder_of: _containers.RepeatedScalarFieldContainer[str]
     home_of: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, region: _Optional[_Union[Region, _Mapping]] = ..., sole_holder_of: _Optional[_Iterable[str]] = ..., home_of: _Optional[_Iterable[str]] = ...) -> None: ...
+    unreplicated_writes: int
+    def __init__(self, region: _Optional[_Union[Region, _Mapping]] = ..., sole_holder_of: _Optional[_Iterable[str]] = ..., home_of: _Optional[_Iterable[str]] = ..., unreplicated_writes: _Optional[int] = ...) -> None: ...
 
 class RemoveRegionRequest(_message.Message):
-    __slots__ = ("name", "abandon")
+    __slots__ = ("name", "abandon", "accept_loss")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ABANDON_FIELD_NUMBER: _ClassVar[int]
+    ACCEPT_LOSS_FIELD_NUMBER: _ClassVar[int]
     name: str
     abandon: bool
-    def __init__(self, name: _Optional[str] = ..., abandon: _Optional[bool] = ...) -> None: ...
+    accept_loss: bool
+    def __init__(self, name: _Optional[str] = ..., abandon: _Optional[bool] = ..., accept_loss: _Optional[bool] = ...) -> None: ...
 
 class RemoveRegionResponse(_message.Message):
     __slots__ = ("region",)
@@ -570,14 +576,16 @@ class MoveCatalogResponse(_message.Message):
     def __init__(self, region: _Optional[_Union[Region, _Mapping]] = ..., fenced: _Optional[_Union[FenceRegionResponse, _Mapping]] = ...) -> None: ...
 
 class RecoverRegionRequest(_message.Message):
-    __slots__ = ("name", "unless_recovered", "force")
+    __slots__ = ("name", "unless_recovered", "force", "spare_active")
     NAME_FIELD_NUMBER: _ClassVar[int]
     UNLESS_RECOVERED_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
+    SPARE_ACTIVE_FIELD_NUMBER: _ClassVar[int]
     name: str
     unless_recovered: bool
     force: bool
-    def __init__(self, name: _Optional[str] = ..., unless_recovered: _Optional[bool] = ..., force: _Optional[bool] = ...) -> None: ...
+    spare_active: bool
+    def __init__(self, name: _Optional[str] = ..., unless_recovered: _Optional[bool] = ..., force: _Optional[bool] = ..., spare_active: _Optional[bool] = ...) -> None: ...
 
 class RecoverRegionResponse(_message.Message):
     __slots__ = ("region", "already_recovered")
