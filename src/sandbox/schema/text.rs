@@ -29,12 +29,12 @@ pub fn with_enforced_formats(text: &[u8]) -> Vec<u8> {
 
 pub(crate) fn parse(text: &[u8]) -> Result<Value, String> {
     let text = without_mark(text);
-    let schema = serde_json::from_slice(text).map_err(|it| not_json(&it))?;
+    // Before the tree is built, which takes many times the size of the text.
     let (bytes, limit) = (without_white_space(text).count(), SCHEMA_BYTES_MAX >> 20);
     if bytes > SCHEMA_BYTES_MAX {
         return Err(format!("it has {bytes} bytes without white space; the limit is {limit} MiB"));
     }
-    Ok(schema)
+    serde_json::from_slice(text).map_err(|error| not_json(&error))
 }
 
 fn without_mark(text: &[u8]) -> &[u8] {
