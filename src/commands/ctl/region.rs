@@ -13,7 +13,7 @@ use tombolo_text::printable;
 
 use super::confirm::confirm_named;
 use super::safety::{
-    OutageConsent, risks_of_forced_recovery, risks_without_home, risks_without_region,
+    OutageConsent, risk_of_forced_recovery, risks_without_home, risks_without_region,
 };
 use super::waiting::Waiting;
 use crate::connection::Connection;
@@ -309,12 +309,13 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
             consent.gate().call(Harm::Loss, "removed", io, remove).await?
         }
         RegionCommand::Recover { name, force, consent, .. } => {
-            let listed = admin.get_region(name).await?;
+            let regions = admin.list_regions().await?.regions;
+            let peer = regions.iter().find(|region| region.name == *name && !region.local);
             if *force {
-                consent.check(Ok(risks_of_forced_recovery(&listed)), io)?;
+                consent.check(Ok(Vec::from_iter(peer.and_then(risk_of_forced_recovery))), io)?;
             }
             // The links of a region that has lost data usually do not open.
-            let replicates = !listed.local && listed.state() == v1::RegionState::Up;
+            let replicates = peer.is_some_and(|region| region.state() == v1::RegionState::Up);
             let recover = |is_accepted: bool| {
                 admin.recover(v1::RecoverRegionRequest {
                     name: name.clone(),

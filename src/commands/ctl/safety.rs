@@ -150,12 +150,11 @@ pub(super) async fn risks_without_home(admin: &Admin) -> Result<Vec<String>, Err
 }
 
 /// The harm of a forced recovery that replaces a running one.
-pub(super) fn risks_of_forced_recovery(region: &v1::Region) -> Vec<String> {
-    let text = format!(
-        "{} is being recovered; another recovery sets aside for review the writes that it has not replicated yet",
-        region.name
-    );
-    Vec::from_iter(
-        (region.membership() == v1::Membership::Recovering && !region.local).then_some(text),
-    )
+pub(super) fn risk_of_forced_recovery(region: &v1::Region) -> Option<String> {
+    (region.membership() == v1::Membership::Recovering).then(|| {
+        format!(
+            "{} is being recovered; another recovery sets aside for review the writes that it has not replicated yet",
+            region.name
+        )
+    })
 }
