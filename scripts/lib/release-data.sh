@@ -54,14 +54,14 @@ knows() { "$PROGRAM" "$@" --help >/dev/null 2>&1; }
 if_level_4() { if knows ctl region incomplete-commits; then "$@"; fi; }
 if_level_5() { if knows ctl index; then "$@"; fi; }
 # Records what a command prints, or the part that the jq filter PART selects from each document. Positions in the Raft
-# log and in a watch, and estimated sizes, may differ later.
+# log and in a watch, estimated sizes and the reach of a history may differ later.
 answer() {
     local command
     command=$(printf '%s\n' "${@:2}" | jq -R . | jq -s .)
     # Absent keys and failed checks have exit codes of their own.
     { run "$@" || true; } | jq "${PART:-.}" | jq -cs --arg region "$1" --argjson command "$command" '
         if . == [] then error("no output of \($command)") else . end
-        | {region: $region, command: $command, output: del(.. | objects | (.revision, .resumeToken, .size))}
+        | {region: $region, command: $command, output: del(.. | objects | (.revision, .resumeToken, .size, .completeSince))}
     ' >>answers.jsonl
 }
 # Prints a token from which a watch of a prefix in us gets the next write.

@@ -36,7 +36,7 @@ async fn restore(cluster: &mut Cluster, images: &[PathBuf]) -> Client {
 /// A position after all present writes.
 async fn position(keys: &Keyspace) -> Bytes {
     let mut watcher = keys.watch().stream();
-    in_time("a checkpoint", watcher.next()).await.unwrap().unwrap().token
+    in_time("a checkpoint", watcher.next()).await.unwrap().unwrap().token.unwrap()
 }
 
 /// Whether a watcher's first event from this position tells it to start over.

@@ -82,8 +82,9 @@ async fn restore(release: &mut Release, backups: &str, shards: u16) -> String {
     let address = release.add_server("restored", &["--shards", &shards.to_string()]);
     connect(vec![address.clone()]).await;
     release.succeeds_at(&address, &["backup", "verify", backups]).await;
-    let rehome = release.listed.has_policies().then_some("--rehome");
-    let restore: Vec<&str> = ["backup", "restore", backups].into_iter().chain(rehome).collect();
+    // With policies, a backup lacks the namespace that only another region held.
+    let options: &[&str] = if release.listed.has_policies() { &["--rehome", "--accept", "loss"] } else { &[] };
+    let restore = [&["backup", "restore", backups], options].concat();
     release.succeeds_at(&address, &restore).await;
     address
 }

@@ -69,7 +69,7 @@ pub struct StepTaken {
     pub(super) added_bytes: i64,
     #[prost(sint64, tag = "7")]
     pub(super) added_keys: i64,
-    /// The latest history of the namespace that the question has named.
+    /// If the part has taken effect: the history of the namespace that the question has named.
     #[prost(bytes = "bytes", optional, tag = "8")]
     pub(super) history: Option<Bytes>,
 }
@@ -135,6 +135,14 @@ impl Question for TakeStep {
             None => Growth::default(),
         };
         let floor = shard.store().commit_marks().floor.to_bits();
+        let is_done = matches!(outcome.vote, Some(Vote::Done(_)));
+        let history = self.history_of.filter(|_| is_done).map(|namespace| {
+            encode(
+                &shard
+                    .store()
+                    .with_history(NamespaceId(namespace), |history| history.latest(usize::MAX)),
+            )
+        });
         Ok(StepTaken {
             outcome: encode(&outcome),
             needed,
@@ -143,13 +151,7 @@ impl Question for TakeStep {
             index: revision.index,
             added_bytes: growth.bytes,
             added_keys: growth.keys,
-            history: self.history_of.map(|namespace| {
-                encode(
-                    &shard
-                        .store()
-                        .with_history(NamespaceId(namespace), |history| history.latest(1)),
-                )
-            }),
+            history,
         })
     }
 }

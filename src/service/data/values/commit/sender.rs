@@ -194,7 +194,6 @@ impl<'a> Sender<'a> {
         // The decider judges the whole commit. In release 0.5 it does not, so then each part is judged, too.
         let is_judged = matches!(step, Step::Decide { verdict: Verdict::Committed(_), .. })
             || topology.levels.of(topology.region) < level::WHOLE_QUOTAS;
-        let may_write = matches!(step, Step::Decide { .. } | Step::Finish { .. });
         let question = TakeStep {
             step: encode(step),
             waits: *waits,
@@ -206,7 +205,7 @@ impl<'a> Sender<'a> {
             other_bytes: growth.bytes,
             other_keys: growth.keys,
             has_effect,
-            history_of: namespace.filter(|_| may_write).map(|namespace| namespace.0),
+            history_of: namespace.map(|namespace| namespace.0),
         };
         let taken = ask_shard(self.values, id, &question, self.deadline).await?;
         let outcome: StepOutcome = decode(&taken.outcome)?;
