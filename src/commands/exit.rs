@@ -304,7 +304,7 @@ impl Failure {
 }
 
 /// Omits the middle of a long message. Its ends name the input and the cause.
-fn shorten(mut message: String) -> String {
+pub(crate) fn shorten(mut message: String) -> String {
     if MESSAGE_BYTES_MAX < message.len() {
         let start = message.floor_char_boundary(MESSAGE_BYTES_MAX / 2);
         let end = message.ceil_char_boundary(message.len() - MESSAGE_BYTES_MAX / 2);

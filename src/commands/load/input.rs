@@ -10,7 +10,7 @@ use super::resume::{Digest, SavedProgress};
 use super::sink::{Sink, Stop};
 use super::source::Source;
 use super::{export, json, table, tsv};
-use crate::exit::Failure;
+use crate::exit::{Failure, shorten};
 use crate::lines::{FileType, LineFormat, Record, is_tsv_header};
 use bytes::Bytes;
 use std::io::Read;
@@ -115,7 +115,8 @@ impl Reader {
     ) -> Result<Option<Message>, Failure> {
         let name = &self.name;
         let of_input = |problem: &str| format!("{name}: {}", printable(problem));
-        let of_line = |line, problem: &str| format!("{name}:{line}: {}", printable(problem));
+        // A problem can quote a whole record.
+        let of_line = |line, problem| format!("{name}:{line}: {}", printable(&shorten(problem)));
         let offset = Arc::new(AtomicU64::new(0));
         let (mut source, layers) = Source::open(Counted { input, offset: offset.clone() })
             .map_err(|error| Failure::Other(of_input(&error.to_string())))?;
@@ -134,10 +135,8 @@ impl Reader {
         match self.read(&mut source, &mut sink) {
             Ok(()) => Ok((pass == Pass::Check).then_some(Message::Checked(sink.elements))),
             Err(Stop::Closed) => Ok(None),
-            Err(Stop::Record(problem)) => {
-                Err(Failure::Other(of_line(source.record_line, &problem)))
-            }
-            Err(Stop::Line(line, problem)) => Err(Failure::Other(of_line(line, &problem))),
+            Err(Stop::Record(problem)) => Err(Failure::Other(of_line(source.record_line, problem))),
+            Err(Stop::Line(line, problem)) => Err(Failure::Other(of_line(line, problem))),
             Err(Stop::Usage(problem)) => Err(Failure::Usage(of_input(&problem))),
         }
     }

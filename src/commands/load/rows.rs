@@ -5,6 +5,7 @@
 
 use super::sink::Stop;
 use super::source::Source;
+use crate::lines::{RECORD_BYTES_MAX, record_too_long};
 use csv::StringRecord;
 use std::io::{self, BufRead, Read};
 
@@ -13,6 +14,13 @@ pub(super) const COLUMNS_MAX: usize = 16_384;
 
 pub(super) fn too_many_cells() -> String {
     format!("the row exceeds the limit of {COLUMNS_MAX} cells")
+}
+
+/// Applies the limit of a record to a row that becomes JSON, where a control character takes six bytes.
+pub(super) fn check_size_as_json(row: &str) -> io::Result<()> {
+    let is_too_long = RECORD_BYTES_MAX < 6 * row.len()
+        && RECORD_BYTES_MAX < row.len() + 5 * row.bytes().filter(u8::is_ascii_control).count();
+    if is_too_long { Err(record_too_long()) } else { Ok(()) }
 }
 
 /// How the cells of a table are separated.

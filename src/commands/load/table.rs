@@ -3,7 +3,7 @@
 use super::layout::{Layout, TITLE_ROWS_MAX, Values, is_named, stated_delimiter};
 use super::options::{Allow, InputOptions};
 use super::readings;
-use super::rows::{Rows, width};
+use super::rows::{Rows, check_size_as_json, width};
 use super::sink::{Sink, Stop};
 use super::source::{MARK, Source};
 use crate::lines::{Record, read_row, unescape};
@@ -139,7 +139,10 @@ fn record_of(row: &StringRecord, layout: &Layout) -> Result<Record, String> {
     }
     match &layout.values {
         Values::Column(index) => Ok(Record::new(bytes(layout.key), bytes(*index))),
-        Values::WholeRow => Ok(Record::new(bytes(layout.key), json_of(row, layout).into())),
+        Values::WholeRow => {
+            check_size_as_json(row.as_slice()).map_err(|error| error.to_string())?;
+            Ok(Record::new(bytes(layout.key), json_of(row, layout).into()))
+        }
         Values::Dump(known) => {
             let advice = "--value-column value loads only that column, --whole-row all";
             let is_unknown = |&index: &usize| !known.contains(&Some(index));

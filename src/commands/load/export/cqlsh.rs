@@ -6,7 +6,7 @@
 use super::item::Items;
 use super::tree::Json;
 use crate::load::options::InputOptions;
-use crate::load::rows::{COLUMNS_MAX, too_many_cells};
+use crate::load::rows::{COLUMNS_MAX, check_size_as_json, too_many_cells};
 use crate::load::sink::{Sink, Stop};
 use crate::load::source::Source;
 use std::io::BufRead;
@@ -40,6 +40,7 @@ pub(in crate::load) fn read(
         if text.is_empty() {
             continue;
         }
+        check_size_as_json(text)?;
         if fits_other && text.contains(['\\', '"']) {
             fits_other = cells(text, delimiter.into(), options.escapes)?.is_some();
         }

@@ -56,6 +56,7 @@ async fn only_a_complete_dump_replaces_the_earlier_file() {
 
     region.fail(None, "scan", missing());
     assert_eq!(line("dump -n typo").word(&link).at(&region).await.exit, Exit::Other);
+    region.fail(None, "scan", missing());
     assert_eq!(line("dump --resume").word(&link).at(&region).await.exit, Exit::Other);
     assert_eq!(dir.path().read_dir().unwrap().count(), 2);
 

@@ -109,7 +109,7 @@ async fn a_table_with_tabs_is_recognized_by_its_header() {
     ] {
         loads("a.txt", text, &USERS[..1]).await;
     }
-    refuses("a.tsv", "a\t1\rb\t2\r\n", 0, "both CR and LF").await;
+    refuses("a.tsv", "a\t1\rb\t2\r\n", 0, "are the line ends mixed?").await;
 
     let region = Region::start(1).await;
     region.put("default", "key", "value");

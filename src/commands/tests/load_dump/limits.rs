@@ -15,6 +15,7 @@ async fn a_record_beyond_a_limit_is_refused_with_its_line() {
         ("a --format cqlsh --key-field key", cells, "16384 cells"),
         ("a --format mongodb", numbers, "2000000 values"),
         ("a --format mongodb", deep, "256 nested levels"),
+        ("a", format!("key,note\nk,{}", "\x01".repeat(17 << 20)), "100 MiB"),
         ("a", list("field", "\"\""), "256 items"),
         ("a", list("siblings", "{}"), "256 items"),
         ("a", format!("key,value,siblings\nk,1,\"[{}]\"", ["{}"; 257].join(",")), "256 items"),
