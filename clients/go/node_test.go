@@ -289,7 +289,7 @@ func TestLock(t *testing.T) {
 	first := must(keys.Lock(ctx, "job", LockOptions{Holder: "ada", Regional: true}))
 	_, err := keys.Lock(ctx, "job", LockOptions{NoWait: true, Regional: true})
 	is(t, err, ErrLockHeld)
-	equal(t, strings.Contains(err.Error(), "ada [ttl=30000ms]"), true)
+	equal(t, strings.Contains(err.Error(), "ada [regional] [ttl=30000ms]"), true)
 	short, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
 	defer cancel()
 	_, err = keys.Lock(short, "job", LockOptions{Regional: true})

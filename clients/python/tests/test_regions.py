@@ -127,9 +127,9 @@ def test_a_partition(demo, connect, mode, key):
         with pytest.raises((tombolo.PreconditionError, tombolo.DeadlineExceededError)):
             eu.get(key, timeout=0.5)
         assert eu.get(key, consistency="local") is None
-        # A client of both regions finds the one that has what the session has seen.
+        # A causal read of a client of both regions finds the one that has what the session has seen.
         world = connect(mode, regions=dict(reversed(demo.regions.items()))).with_session(session)
-        assert patiently(lambda: world.get(key, timeout=1)) == b"one"
+        assert patiently(lambda: world.get(key, consistency="causal", timeout=1)) == b"one"
 
         before, request_id = session.token, us.new_request_id()
         with pytest.raises(tombolo.ReplicationPendingError) as raised:
