@@ -11,11 +11,13 @@ import { expectShownOutput, ROOT, startNode } from './support.js';
 const read = (...path: string[]): string => readFileSync(join(ROOT, 'tests', ...path), 'utf8');
 const releases = readdirSync(join(ROOT, 'tests', 'released')).filter((name) => /^[\d.]+$/.test(name));
 const changelog = read('..', 'CHANGELOG.md');
-const today = new Set(execFileSync(process.execPath, ['build/test/interface.js'], { encoding: 'utf8' }).split('\n'));
+/** The compiler numbers symbols, as in `__@iterator@153`, and any new code can change those numbers. */
+const factsOf = (text: string): string[] => text.replace(/(__@\w+)@\d+/g, '$1').split('\n');
+const today = new Set(factsOf(execFileSync(process.execPath, ['build/test/interface.js'], { encoding: 'utf8' })));
 
 for (const release of releases) {
   test(`the interface has only listed breaks since ${release}; see docs/reference/compatibility.md`, () => {
-    const released = read('released', release, 'typescript.txt').split('\n');
+    const released = factsOf(read('released', release, 'typescript.txt'));
     assert.ok(released.includes('Client is exported'));
     const removedOrChanged = released.filter((fact) => !fact.startsWith('#') && !today.has(fact));
     const unlisted = removedOrChanged.filter((fact) => !changelog.includes(`<!-- breaks typescript: ${fact} -->`));
