@@ -150,5 +150,5 @@ async fn a_request_with_too_many_parts_or_levels_is_refused_on_every_path() {
     let deep = pb::PutRequest { value: (0..34).fold(None, nest), ..Default::default() };
     let refused = plain.clone().put(deep).await.unwrap_err();
     assert_eq!(Reason::of(&refused), Some(Reason::RequestInvalid), "{refused}");
-    assert!(refused.message().contains("recursion limit"), "{refused}");
+    assert!(refused.message().contains("nested more than 100 deep"), "{refused}");
 }

@@ -309,6 +309,10 @@ fn with_reason(headers: &http::HeaderMap) -> Option<Status> {
             );
             Some(Reason::MessageTooLarge.status(message, &[]))
         }
+        // The decoder names every level first, which would leave no room for the cause.
+        Code::Internal if message.ends_with("recursion limit reached") => {
+            Some(Reason::RequestInvalid.status("messages are nested more than 100 deep", &[]))
+        }
         Code::Internal if UNDECODABLE.iter().any(|text| message.contains(text)) => {
             Some(Reason::RequestInvalid.status(message, &[]))
         }

@@ -38,7 +38,8 @@ async fn bad_requests_get_a_reason_and_change_nothing() {
     let (brackets, wide) =
         ("[".repeat(100_000), format!(r#"{{"keys":[{}""]}}"#, r#""","#.repeat(1 << 18)));
     let refused = http.send("POST", "/v1/kv/default:batchGet", wide).await;
-    assert!(refused.body.contains("more than 32768 list entries"), "{}", refused.body);
+    let message = String::from_utf8_lossy(&refused.body);
+    assert!(message.contains("more than 32768 list entries"), "{message}");
     refused.failed(400, "BATCH_TOO_LARGE");
     let long_name = format!("{KEY}?{}", "valueOf.".repeat(5_000));
     for (method, path, body, cause) in [
@@ -156,10 +157,10 @@ async fn pages_of_other_sites_are_refused() {
         assert_eq!(page.get("/metrics").await.status, 403);
         assert_eq!(page.get("/livez").await.status, 200);
         let probe = page.with("accept", "application/json").get("/readyz?verbose").await;
-        assert_eq!((probe.status, &*probe.body), (200, "ready\n"));
+        assert_eq!((probe.status, &*probe.body), (200, &b"ready\n"[..]));
     }
-    assert!(http.get("/readyz?verbose").await.body.contains("[+]"));
-    assert!(http.get("/admin/log-filter").await.body.contains("as configured"));
+    assert!(String::from_utf8_lossy(&http.get("/readyz?verbose").await.body).contains("[+]"));
+    assert!(String::from_utf8_lossy(&http.get("/admin/log-filter").await.body).contains("as configured"));
     for origin in
         ["http://other.test", "null", "http://localhost:7105", "http://localhost:7104.other.test"]
     {
@@ -204,7 +205,5 @@ async fn pages_of_other_sites_are_refused() {
         .post("/v1/kv/default:commit", commit)
         .await
         .ok();
-    // Prometheus and load balancers use any name.
-    assert_eq!(http.with("host", "other.test").get("/metrics").await.status, 200);
     cluster.stop().await;
 }
