@@ -20,7 +20,7 @@ use crate::{config::Config, detach, original, refusal::refuse};
 
 /// A new address of this node, which neither its region nor an operator has accepted.
 pub(crate) struct UnconfirmedMove {
-    /// The Raft address in the roster.
+    /// An address in the roster that this node has left.
     from: String,
 }
 
@@ -32,10 +32,17 @@ impl UnconfirmedMove {
     ) -> Option<Self> {
         let (own, new) = (NodeId(config.node_id), config.local_node()?);
         let former = &roster.nodes.get(&own)?.addresses;
-        let is_named = |node: &RosterNode| config.moved_from.as_ref() == Some(&node.addresses.raft);
+        let pairs = [(&former.raft, &new.raft), (&former.link, &new.link)];
+        let (from, _) = pairs.into_iter().find(|(former, new)| former != new)?;
+        // An address that this node keeps would stay in the roster.
+        let named =
+            config.moved_from.as_ref().filter(|&named| *named != new.raft && *named != new.link);
+        let is_named = |node: &RosterNode| {
+            named
+                .is_some_and(|named| *named == node.addresses.raft || *named == node.addresses.link)
+        };
         // A region that only dials has no address by which the others know it.
-        if (former.raft == new.raft && former.link == new.link)
-            || roster.nodes.values().any(is_named)
+        if roster.nodes.values().any(is_named)
             || config.replication.dial_only
             || detach::is_unfinished(config)
         {
@@ -49,7 +56,7 @@ impl UnconfirmedMove {
         let answers = join_all(others.map(has_stayed)).await;
         // Copies of the stopped nodes must not make a majority with those that still run.
         let is_accepted = 2 * answers.iter().filter(|&&stayed| stayed).count() > answers.len();
-        (!is_accepted).then(|| Self { from: former.raft.clone() })
+        (!is_accepted).then(|| Self { from: from.clone() })
     }
 
     /// Fails if the configuration or `members`, from the catalog's shard, has a region that a copy could harm.

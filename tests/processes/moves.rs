@@ -70,6 +70,27 @@ async fn a_node_at_a_new_address_needs_the_word_of_its_region_or_of_an_operator(
     moved.kill().await;
     ap.kill().await;
     assert!(elsewhere(&path("first"), &[&former]).failure().await.contains(REFUSAL));
+
+    // An address that stays confirms nothing, because a copy could rely on it.
+    let link = tombolo_testing::free_address();
+    let raft = tombolo_testing::port_after(moved.ports(), 1);
+    let with_new_link = |from: &str| {
+        let settings = [
+            ("listen.client", moved.address()),
+            ("listen.raft", raft.clone()),
+            ("listen.link", link.clone()),
+            ("listen.http", moved.http()),
+            ("moved_from", from.to_owned()),
+        ];
+        let mut arguments = settings.map(|(key, value)| format!("--set={key}={value}")).to_vec();
+        arguments.extend(SMALL_FILES.map(str::to_owned));
+        Server::start_with(path("first"), moved.ports(), &arguments)
+    };
+    let refusal = with_new_link(&raft).failure().await;
+    assert!(refusal.contains(&format!("moved_from = \"{}\"", moved.link())), "{refusal}");
+    let mut relinked = with_new_link(&moved.link());
+    relinked.process.wait_for_output("node started").await;
+    relinked.kill().await;
     let dialing = elsewhere(&path("first"), &["replication.dial_only=true"]);
     dialing.process.wait_for_output("node started").await;
 }
@@ -175,7 +196,7 @@ async fn two_recoveries_of_one_image_beside_a_fenced_region_give_out_different_d
     let (mut cluster, ..) = Cluster::start_pair(1).await;
     cluster.wait_for_newest_level().await;
     cluster.node("eu").stop().await;
-    cluster.command("us", "ctl region fence eu").await.succeeds();
+    cluster.command("us", "ctl region fence eu --yes").await.succeeds();
     let image = cluster.node("us").stop_and_back_up().await;
     let began = std::time::Instant::now();
     let mut dots = Vec::new();
