@@ -35,8 +35,7 @@ impl UnconfirmedMove {
         let pairs = [(&former.raft, &new.raft), (&former.link, &new.link)];
         let (from, _) = pairs.into_iter().find(|(former, new)| former != new)?;
         // An address that this node keeps would stay in the roster.
-        let named =
-            config.moved_from.as_ref().filter(|&named| *named != new.raft && *named != new.link);
+        let named = config.moved_from.as_ref().filter(|&named| !pairs.contains(&(named, named)));
         let is_named = |node: &RosterNode| {
             named
                 .is_some_and(|named| *named == node.addresses.raft || *named == node.addresses.link)
