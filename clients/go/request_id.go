@@ -9,7 +9,7 @@ import (
 	pb "tombolo.example/tombolo/tombolov1"
 )
 
-// A shard remembers this many requests of one client number.
+// A node of release 0.6 remembers this many requests of one client number.
 const requestsPerClient = 16384
 
 // RequestID identifies a write. For ten minutes, a repeat with the same id returns the first result.

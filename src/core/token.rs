@@ -301,14 +301,21 @@ impl SessionToken {
         })
     }
 
-    /// The witnesses of what a shard [must have applied](Self::seen).
+    /// The witnesses of each entry of a namespace.
+    pub fn witnesses_in(
+        &self,
+        namespace: NamespaceId,
+    ) -> impl Iterator<Item = (ShardId, &Witnesses)> {
+        let found = self.witnesses.iter().filter(move |((of, _), _)| *of == namespace);
+        found.map(|(&(_, id), witnesses)| (id, witnesses))
+    }
+
+    /// The witnesses of what a shard [must have applied](Self::seen). Only that shard may check them: its children have
+    /// different writes under equal dots, and would refute each other's witnesses.
     pub fn witnesses(&self, tree: ShardTree, namespace: NamespaceId, shard: ShardId) -> Witnesses {
         let mut all = Witnesses::NONE;
-        for (&(of, id), witnesses) in self.witnesses.iter() {
-            if of == namespace && tree.overlap(id, shard) {
-                all.join(witnesses);
-            }
-        }
+        let overlapping = self.witnesses_in(namespace).filter(|&(id, _)| tree.overlap(id, shard));
+        overlapping.for_each(|(_, witnesses)| all.join(witnesses));
         all
     }
 

@@ -45,16 +45,8 @@ impl History {
 }
 
 impl HistoryRef<'_> {
-    /// A copy with the last `count` branches of each actor.
-    pub fn latest(self, count: usize) -> History {
-        let mut branches = Branches::default();
-        for (actor, _) in self.frontier.iter() {
-            let all = self.branches.of(actor);
-            all[all.len().saturating_sub(count)..]
-                .iter()
-                .for_each(|&branch| branches.add(actor, branch));
-        }
-        History { frontier: self.frontier.clone(), branches }
+    pub fn cloned(self) -> History {
+        History { frontier: self.frontier.clone(), branches: self.branches.clone() }
     }
 
     fn branch_of(self, dot: Dot) -> Option<Branch> {
@@ -202,9 +194,6 @@ pub(crate) mod tests {
     fn a_history_witnesses_no_write_that_it_lacks() {
         let history = history(9, &[(7, 1), (8, 4)]);
         assert_eq!(history.borrowed().witnesses([(US, 10)]), Witnesses::NONE);
-        let latest = history.borrowed().latest(1);
-        assert_eq!(latest.borrowed().witnesses([(US, 3)]), Witnesses::NONE);
-        assert_eq!(latest.borrowed().witnesses([(US, 4)]), history.borrowed().witnesses([(US, 4)]));
     }
 
     #[test]

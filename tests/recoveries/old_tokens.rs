@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use tombolo_client::{Client, Keyspace, Session, WatchEvent};
-use tombolo_testing::{Cluster, in_time};
+use tombolo_proto::v1::{JoinSessionsRequest, kv_service_client::KvServiceClient};
+use tombolo_testing::{Cluster, channel, in_time};
 
 const US: &str = "us";
 
@@ -131,5 +132,28 @@ async fn tokens_of_commits_and_scans_over_several_nodes_are_refused_too() {
         let swap = commit(&keys, "swapped").check_context(entry.key, entry.context).await;
         assert_eq!(swap.unwrap_err().reason(), Some("SEEN_WRITES_LOST"));
     }
+    cluster.stop().await;
+}
+
+/// The children of a shard give equal dots to different writes, each on a branch of its own.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_children_of_a_shard_do_not_take_each_others_writes_for_lost() {
+    let cluster = Cluster::start(&[(US, 1)], 1).await;
+    cluster.wait_for_newest_level().await;
+    let session = Session::new();
+    let keys = cluster.client(US).await.namespace("default").with_session(&session);
+    keys.put("before", "x").await.unwrap();
+    cluster.split(2).await;
+    for (id, count) in [(1, 2), (2, 3)] {
+        for key in cluster.keys_in(tombolo_core::ShardId(id), "key", count) {
+            keys.put(key, "x").await.unwrap();
+        }
+    }
+    let request =
+        JoinSessionsRequest { session_tokens: vec![session.token()], ..Default::default() };
+    let mut service = KvServiceClient::new(channel(&cluster.nodes[0]).await);
+    let joined = service.join_sessions(request).await.unwrap().into_inner();
+    assert_eq!(joined.session_token, session.token());
+    keys.await_replication(0).await.unwrap();
     cluster.stop().await;
 }

@@ -5,7 +5,7 @@ import { createHash, randomBytes } from 'node:crypto';
 import { invalid } from './error.js';
 import { type Bytes, toBuffer } from './wire.js';
 
-/** A shard keeps the results of this many requests of one client. */
+/** A node of release 0.6 keeps the results of this many requests of one client. */
 const REQUESTS_PER_CLIENT = 16_384n;
 
 const firstClient = (randomBytes(8).readBigUInt64BE() >> 1n) + 1n;

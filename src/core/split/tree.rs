@@ -79,6 +79,11 @@ impl ShardTree {
         self.shard_with(count, hash_of_key(user_key))
     }
 
+    /// The shard of a key after all possible splits. It overlaps exactly the shards that ever have the key.
+    pub fn last_shard_of(self, user_key: &[u8]) -> ShardId {
+        self.shard_at(self.counts().last().unwrap_or(self.founding()), user_key)
+    }
+
     pub(super) fn shard_with(self, count: u16, hash: u64) -> ShardId {
         ShardId(count - self.founding + shard_of_hash(hash, count).0)
     }

@@ -192,10 +192,8 @@ impl KvService for KvApi {
         self.gateway.require_held_here(namespace.id, call).await?;
         let any_shard = self.gateway.shards().catalog_shard();
         self.gateway.check_holders((any_shard, namespace.id), "regions", message.regions)?;
-        let tree = self.gateway.topology().tree();
-        let shards = self.gateway.routing.shards_of(namespace.id).into_iter();
-        let witnesses = shards.map(|id| (id, session.witnesses(tree, namespace.id, id)));
-        let witnesses = Vec::from_iter(witnesses.filter(|(_, of_shard)| !of_shard.is_empty()));
+        let witnesses = session.witnesses_in(namespace.id);
+        let witnesses = Vec::from_iter(witnesses.map(|(id, witnesses)| (id, witnesses.clone())));
         let awaited = async {
             self.gateway.check_witnesses(namespace.id, &witnesses, call.deadline).await?;
             self.gateway.await_all(&namespace, &session, message.regions as usize, call).await

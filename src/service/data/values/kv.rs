@@ -351,7 +351,8 @@ impl Values {
                 Reason::TooManyIdempotencyKeys.status(text, &[("max", keys_max.to_string())])
             );
         }
-        if !prepared.witnesses.is_empty() || !session.is_empty() {
+        if !prepared.witnesses.is_empty() || session.witnesses_in(write.namespace).next().is_some()
+        {
             Box::pin(self.check_history(prepared, call.deadline)).await?;
         }
         if let Some(seen) = &session.seen(shard.topology().tree(), write.namespace, shard.id()) {
@@ -409,10 +410,9 @@ impl Values {
     ) -> Result<(), Status> {
         let PreparedWrite { namespace, shard, write, session, witnesses, .. } = prepared;
         self.gateway.routing.require_leader(shard)?;
-        let topology = self.gateway.topology();
-        let shards = BTreeSet::from_iter(write.keys().map(|key| topology.shard_of(key)));
-        let of_session =
-            shards.into_iter().map(|id| (id, session.witnesses(topology.tree(), namespace.id, id)));
+        let tree = self.gateway.topology().tree();
+        let shards = write.keys().map(|key| tree.last_shard_of(key));
+        let of_session = shards.map(|id| (id, session.witnesses(tree, namespace.id, id)));
         let all = Vec::from_iter(
             of_session.filter(|(_, of)| !of.is_empty()).chain(witnesses.iter().cloned()),
         );

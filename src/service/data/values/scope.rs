@@ -228,7 +228,7 @@ impl<'a> Scope<'a> {
         }
         let (.., witnesses) =
             decode_read_context(self.token_key, self.namespace, key, context).ok()?;
-        (!witnesses.is_empty()).then(|| (self.topology.shard_of(key), witnesses))
+        (!witnesses.is_empty()).then(|| (self.topology.tree().last_shard_of(key), witnesses))
     }
 
     /// The versions that readers see, and the context. An absent key has a context, too: a write

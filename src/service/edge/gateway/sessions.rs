@@ -93,9 +93,10 @@ impl Gateway {
         session: &SessionToken,
         deadline: Instant,
     ) -> SessionToken {
-        let part = |(namespace, id, seen)| Seen {
-            witnesses: encode(&session.witnesses(self.topology().tree(), namespace, id)),
-            ..Seen::new(namespace, id, seen)
+        let part = |(namespace, id, seen)| {
+            let own = session.witnesses_in(namespace).find(|&(of, _)| of == id);
+            let witnesses = own.map(|(_, witnesses)| encode(witnesses)).unwrap_or_default();
+            Seen { witnesses, ..Seen::new(namespace, id, seen) }
         };
         let parts = session.iter().map(part);
         let question = SurvivingWrites { parts: parts.collect() };

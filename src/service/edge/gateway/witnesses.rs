@@ -31,7 +31,8 @@ impl Gateway {
         reported: Option<&Histories>,
         make: impl FnOnce(HistoryRef<'_>) -> Witnesses,
     ) -> Witnesses {
-        if self.topology().written_level() < level::WITNESSES {
+        // The system namespaces stay in the catalog's shard when it splits.
+        if namespace.is_system() || self.topology().written_level() < level::WITNESSES {
             return Witnesses::NONE;
         }
         match reported.and_then(|histories| histories.get(&shard)) {
@@ -63,22 +64,26 @@ impl Gateway {
         });
     }
 
-    /// Waits until the shards have the witnessed writes. Fails if one belongs to a lost history.
+    /// Waits until the shards have the witnessed writes. Fails if one belongs to a lost history. Each of `all` concerns
+    /// the shards that overlap its shard, and no sibling of that shard.
     pub async fn check_witnesses(
         &self,
         namespace: NamespaceId,
         all: &[(ShardId, Witnesses)],
         deadline: Instant,
     ) -> Result<(), Status> {
+        let map = self.topology().splits.map();
         let mut open = BTreeMap::<ShardId, CheckWitnesses>::new();
         for (id, witnesses) in all {
             let confirms = |shard: Shard| {
                 shard.store().with_history(namespace, |history| history.confirms(witnesses))
             };
-            if !self.routing.local(*id).is_some_and(confirms) {
-                let question = open.entry(*id).or_default();
-                question.namespace = namespace.0;
-                question.witnesses.push(encode(witnesses));
+            for leaf in map.leaves_of(*id) {
+                if !self.routing.local(leaf).is_some_and(confirms) {
+                    let question = open.entry(leaf).or_default();
+                    question.namespace = namespace.0;
+                    question.witnesses.push(encode(&(*id, witnesses.clone())));
+                }
             }
         }
         let ask = async |(id, question)| ask_leaves(self, [id], &question, deadline).await.all();
@@ -91,6 +96,7 @@ impl Gateway {
 pub struct CheckWitnesses {
     #[prost(uint32, tag = "1")]
     namespace: u32,
+    /// Each with its shard.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     witnesses: Vec<Bytes>,
 }
@@ -108,8 +114,12 @@ impl Question for CheckWitnesses {
         deadline: Instant,
     ) -> Result<(), Status> {
         let namespace = NamespaceId(self.namespace);
-        for witnesses in &self.witnesses {
-            let checked = await_witnessed(shard, namespace, &decode(witnesses)?, deadline).await;
+        for encoded in &self.witnesses {
+            let (id, witnesses): (ShardId, Witnesses) = decode(encoded)?;
+            if !shard.topology().tree().overlap(id, shard.id()) {
+                continue;
+            }
+            let checked = await_witnessed(shard, namespace, &witnesses, deadline).await;
             gateway.check_still_held(shard, namespace)?;
             checked.map_err(|error| gateway.status(error))?;
         }

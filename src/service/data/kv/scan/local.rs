@@ -79,9 +79,8 @@ impl LocalPins {
 
     /// They include the snapshots' writes.
     pub(super) fn histories(&self) -> impl Iterator<Item = (ShardId, History)> {
-        let of = |shard: &Shard| {
-            shard.store().with_history(self.namespace, |history| history.latest(usize::MAX))
-        };
+        let of =
+            |shard: &Shard| shard.store().with_history(self.namespace, |history| history.cloned());
         self.pins.iter().map(move |(&id, pin)| (id, of(&pin.shard)))
     }
 

@@ -137,11 +137,7 @@ impl Question for TakeStep {
         let floor = shard.store().commit_marks().floor.to_bits();
         let is_done = matches!(outcome.vote, Some(Vote::Done(_)));
         let history = self.history_of.filter(|_| is_done).map(|namespace| {
-            encode(
-                &shard
-                    .store()
-                    .with_history(NamespaceId(namespace), |history| history.latest(usize::MAX)),
-            )
+            encode(&shard.store().with_history(NamespaceId(namespace), |history| history.cloned()))
         });
         Ok(StepTaken {
             outcome: encode(&outcome),

@@ -120,7 +120,8 @@ impl<'a> Sender<'a> {
         let now = self
             .checked(shard.next_timestamp(self.deadline).await.map_err(|it| gateway.status(it)))?;
         let mut notes = self.notes.lock();
-        notes.namespace = Some(write.namespace);
+        let has_witnesses = level::WITNESSES <= gateway.topology().written_level();
+        notes.namespace = has_witnesses.then_some(write.namespace);
         (notes.begun_at, notes.growth) = (Some(now), Growth::default());
         let number = rand::random::<u64>();
         let number = if notes.is_slow { number | SLOW_ATTEMPT } else { number % SLOW_ATTEMPT };
