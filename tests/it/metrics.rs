@@ -113,8 +113,9 @@ mod real_time {
         us.admin().record_backup(backup).await.unwrap();
         let followed = proto::ContinuousBackup { place: "/mnt".to_owned(), ..Default::default() };
         us.admin().record_backup(Report::Continuous(followed)).await.unwrap();
+        let names = Vec::from_iter(REGIONS.iter().map(|(name, _)| (*name).to_owned()));
         let policy = proto::NamespacePolicy {
-            regions: Some(proto::Holders { all: true, ..Default::default() }),
+            regions: Some(proto::Holders { names, ..Default::default() }),
             quota: Some(proto::Quota { bytes: 0, keys: 10 }),
             ..Default::default()
         };
@@ -135,6 +136,7 @@ mod real_time {
             "tombolo_last_comparison_timestamp_seconds{",
             "\ntombolo_backup_age_seconds ",
             "\ntombolo_backup_follow_lag_seconds ",
+            "tombolo_backup_namespace_age_seconds{",
         ];
         let mut nodes = Vec::new();
         wait_until("every metric has a series", async || {

@@ -164,7 +164,7 @@ async fn a_record_larger_than_a_log_entry_is_restored() {
     .await;
     wait_until("us has both values", async || sizes(&us, "files").await.len() == 2).await;
     succeeds(&cluster, &["backup", "create", &place]).await;
-    let restore_as = ["backup", "restore", &place, "-n", "files", "--as", "copy"];
+    let restore_as = ["backup", "restore", &place, "-n", "files", "--as", "copy", "--accept=loss"];
     us.admin().create_namespace("copy", Rule::Lww).await.unwrap();
     assert!(succeeds(&cluster, &restore_as).await.contains("keeps only the newest"));
     assert_eq!(sizes(&us, "copy").await, [LARGE_BYTES]);

@@ -246,8 +246,10 @@ async fn a_deleted_namespace_returns_with_its_policy_although_its_name_was_reuse
     world.cluster.wait_for_newest_level().await;
     let (keys, plain) = (TempDir::new().unwrap(), Place::of(&world.cluster, "eu"));
     std::fs::write(keys.path().join("key"), PRIVATE_KEY).unwrap();
-    let (_follower, mut unencrypted) =
-        (place.follow(&format!("--encrypt-to {PUBLIC_KEY}")).await, plain.follow("").await);
+    let (_follower, mut unencrypted) = (
+        place.follow(&format!("--encrypt-to {PUBLIC_KEY}")).await,
+        plain.follow("--accept exposure").await,
+    );
     world.create("people", Rule::Lww, policy).await;
     eu.namespace("people").put("ada", &secret).await.unwrap();
     unencrypted.end().await.fails(2, "requires encryption");
