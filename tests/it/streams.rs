@@ -266,9 +266,12 @@ async fn an_invalid_message_on_a_stream_gets_a_reason() {
         let end = end_of(stream.into_inner()).await;
         assert_eq!(Reason::of(&end), Some(reason), "{end:?}");
     }
-    let too_many = proto::MultiplexRequest { calls: vec![Default::default(); 100_000] };
-    let replies = KvServiceClient::new(channel).multiplex(stream::iter([too_many])).await;
-    let end = replies.unwrap().into_inner().message().await.unwrap_err();
-    assert_eq!(Reason::of(&end), Some(Reason::RequestInvalid), "{end:?}");
+    for (count, reason) in [(513, Reason::RequestInvalid), (100_000, Reason::BatchTooLarge)] {
+        let too_many = proto::MultiplexRequest { calls: vec![Default::default(); count] };
+        let mut kv = KvServiceClient::new(channel.clone());
+        let replies = kv.multiplex(stream::iter([too_many])).await;
+        let end = replies.unwrap().into_inner().message().await.unwrap_err();
+        assert_eq!(Reason::of(&end), Some(reason), "{end:?}");
+    }
     cluster.stop().await;
 }
