@@ -61,7 +61,7 @@ export class Detour {
 
   async #check(preferred: string): Promise<void> {
     let until = performance.now() + CHECK_MS;
-    for (; ; await pause(POLL_MS, undefined)) {
+    for (;;) {
       expectTime(until);
       if (this.#tokens.length > 0) await this.#confirm(preferred, until);
       if (!this.#callsWait) {
@@ -71,6 +71,7 @@ export class Detour {
         this.hasEnded = true;
         return;
       }
+      await pause(POLL_MS, undefined);
     }
   }
 
@@ -78,9 +79,10 @@ export class Detour {
   async #confirm(preferred: string, until: number): Promise<void> {
     await this.#join(until);
     const request = { path: `/v1/kv/${this.namespace}:awaitReplication`, body: { sessionToken: this.#tokens[0] } };
-    for (; ; await pause(POLL_MS, undefined)) {
+    for (;;) {
       const { regions } = await this.region.caller.call<{ regions?: string[] }>(request, { timeout: expectTime(until) });
       if (regions?.includes(preferred)) break;
+      await pause(POLL_MS, undefined);
     }
     this.#tokens.shift();
   }

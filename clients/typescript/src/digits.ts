@@ -29,7 +29,8 @@ export function parseJson(text: string): unknown {
   return JSON.parse(marked, function (this: Parent, field, value: unknown) {
     if (typeof value !== 'string' || !value.startsWith(PLACEHOLDER)) return value;
     const digits = value.slice(PLACEHOLDER.length);
-    (this[DIGITS] ??= new Map()).set(field, digits);
+    const { [DIGITS]: known = new Map<string, string>() } = this;
+    this[DIGITS] = known.set(field, digits);
     return Number(digits);
   });
 }

@@ -137,7 +137,7 @@ export async function transact<T>(
     const wanted = transaction.end();
     signal?.throwIfAborted();
     if (!settled) throw outOfTime();
-    const [{ checks }, writes] = [reads, settled?.status === 'fulfilled' ? wanted : []];
+    const [{ checks }, writes] = [reads, settled.status === 'fulfilled' ? wanted : []];
     const [isCurrent, hasTime] = [writes.length === 0 && reads.areCurrent, rest().timeout > Math.max(1, commitMin)];
     // Only a commit passes the turn on.
     if (isCurrent && !(hasTime && turn && checks.length > 0)) {
