@@ -126,10 +126,13 @@ async fn several_keys_are_printed_like_a_scan() {
     a: there are more elements; get this key alone to read all
     error: keys none, gone are absent
     ");
+    // This server never sends the last page.
+    assert!(line("get a b").at(&region).await.err.contains("the same page again"));
+    region.state.lock().partial.clear();
     let piped = line("get a b").at(&region).await;
-    assert_snapshot!(piped.err, @"a: there are more elements; get this key alone to read all");
+    assert_eq!(piped.err, "");
     assert_snapshot!(String::from_utf8_lossy(&piped.out), @r#"
-    {"key":"a","versions":[{"dot":{"region":1,"incarnation":1,"seq":"1"},"value":{"data":"1"},"originRegion":"us","writeTime":"2023-11-14T22:13:21.000Z","hybridTime":"111411200065536000"}],"context":"","partial":true}
+    {"key":"a","versions":[{"dot":{"region":1,"incarnation":1,"seq":"1"},"value":{"data":"1"},"originRegion":"us","writeTime":"2023-11-14T22:13:21.000Z","hybridTime":"111411200065536000"}],"context":""}
     {"key":"b","versions":[{"dot":{"region":1,"incarnation":1,"seq":"2"},"value":{"data":"2"},"originRegion":"us","writeTime":"2023-11-14T22:13:22.000Z","hybridTime":"111411200131072000"},{"dot":{"region":1,"incarnation":1,"seq":"3"},"value":{"data":"3"},"originRegion":"us","writeTime":"2023-11-14T22:13:23.000Z","hybridTime":"111411200196608000"}],"context":""}
     "#);
     let document = line("get a none -o json").at(&region).await;
@@ -539,7 +542,7 @@ async fn every_kind_of_error_has_its_exit_code() {
     region.put_concurrent("default", "k", "2");
     let exit_code = async |text: &str| line(text).at(&region).await.exit.code();
 
-    assert_eq!(exit_code("get k").await, 0);
+    assert_eq!(exit_code("get k -o json").await, 0);
     assert_eq!(exit_code("put k @/no/such/file").await, 1);
     assert_eq!(exit_code("get k --context nowhere").await, 2);
     assert_eq!(exit_code("get k -e no-port").await, 2);
@@ -940,23 +943,26 @@ fn help_texts_match_their_snapshots() {
           --resume              Skip the leading records that an earlier run has loaded, and save the
                                 progress for the next one
           --resume-file <FILE>  File for the progress [default: FILE.tombolo-load]; implies --resume
-          --replace             Delete each set or map that the file names before loading it, so that it
-                                has only the file's elements
+          --replace             Sets and maps: afterwards, remove the elements that the file lacks from
+                                the keys that it names
+          --merge               Sets and maps: keep the elements that the file lacks
           --rate <N>            Maximum number of records per second
           --concurrency <N>     Maximum number of records in flight; a low one slows the load
           --format <FORMAT>     auto decides by the file's name and content; jsonl also reads arrays,
                                 and etcdctl's JSON [default: auto] [possible values: auto, jsonl, tsv,
                                 csv, dynamodb, cqlsh, mongodb, consul, couchdb]
+          --allow <KIND>        Go on despite these doubts and losses; the error of each names its value
       -h, --help                Print help (see more with '--help')
 
     Tables:
+          --skip-lines <N>         Skip so many lines at the start, such as details above the header
           --header                 TSV: skip the first line
           --no-header              The first row is data; the columns are called 1, 2, ...
           --literal                Backslashes are data, not escapes
           --escapes                Backslashes begin the escapes \t \n \r \\ \0 \xHH, as in a TSV dump
           --quotes <QUOTES>        CSV: whether a quote at the start of a cell encloses it, or is data
-                                   [default: yes, but stop or warn where that is doubtful] [possible
-                                   values: yes, no]
+                                   [default: yes, but stop where that is doubtful] [possible values:
+                                   yes, no]
           --key-column <NAME>      CSV: the column with the keys [default: key]
           --value-column <NAME>    CSV: the column with the values [default: value if there is one, else
                                    the whole row]
