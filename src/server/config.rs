@@ -56,7 +56,7 @@ settings! {
         pub cluster_id: String = Kind::Name { max: 64 }.required("demo-7f3a"),
         /// Turns a copy of a node, or of its configuration, into a node of a separate cluster with this id, which has no other regions. It cannot be undone.
         pub detach_as: Option<String> = Kind::Name { max: 64 }.optional("none", "staging"),
-        /// Confirms that this region has moved to new addresses, and is no copy: the former Raft address of one of the moved nodes. It has no effect after the move.
+        /// Confirms that this region has moved to new addresses, and is no copy: a Raft or link address that one of its nodes has left. It has no effect after the move.
         pub moved_from: Option<String> = Kind::Address.optional("none", "10.0.0.1:7102"),
         /// Secret that authenticates the session tokens, contexts and page tokens of clients; the same on every node of every region.
         pub cluster_key: Option<Secret> =
