@@ -133,6 +133,18 @@ impl Shard {
         (acknowledged.get(self.actor()), silent)
     }
 
+    /// The number of writes of fenced and removed regions that this region has, and no other holder has acknowledged.
+    pub fn inherited_risk(&self, namespace: NamespaceId) -> u64 {
+        let (acknowledged, _) = self.acknowledged_by_any(namespace);
+        let members = self.store().members();
+        let is_inherited = |actor: Actor| {
+            actor.region != self.topology().region && members.get(actor.region).state.is_excluded()
+        };
+        let frontier = self.frontier(namespace);
+        let inherited = frontier.iter().filter(|&(actor, _)| is_inherited(actor));
+        inherited.map(|(actor, seq)| seq.saturating_sub(acknowledged.get(actor))).sum()
+    }
+
     /// The incarnations of this region that have writes at risk, the oldest first.
     fn unconfirmed(&self, namespace: NamespaceId) -> Vec<Unconfirmed> {
         let (current, (acknowledged, silent)) = (self.actor(), self.acknowledged_by_any(namespace));

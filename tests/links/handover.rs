@@ -35,6 +35,16 @@ async fn write_until_fenced(keys: &Keyspace, writer: usize) -> Vec<String> {
     panic!("the region still accepts writes");
 }
 
+/// Waits until a region no longer pulls from `ap`.
+async fn wait_until_paused(wan: &Wan, region: &str) {
+    let admin = wan.client(region).await.admin();
+    wait_until("the links are paused", async || {
+        let links = admin.list_links(Some("ap")).await.unwrap().links;
+        links.iter().all(|link| link.phase() == LinkPhase::Paused)
+    })
+    .await;
+}
+
 async fn membership(wan: &Wan) -> Membership {
     wan.client("us").await.admin().get_region("ap").await.unwrap().membership()
 }
@@ -72,17 +82,8 @@ async fn writes_that_cannot_be_handed_over_are_lost_only_with_consent() {
     let wan = Wan::start(&REGIONS, 1, |_| {}).await;
     for region in ["us", "eu"] {
         wan.run(region, "ctl link pause ap").await;
+        wait_until_paused(&wan, region).await;
     }
-    wait_until("the links are paused", async || {
-        let mut links = Vec::new();
-        for region in ["us", "eu"] {
-            links.extend(
-                wan.client(region).await.admin().list_links(Some("ap")).await.unwrap().links,
-            );
-        }
-        links.iter().all(|link| link.phase() == LinkPhase::Paused)
-    })
-    .await;
     wan.fill("ap", 20, 10).await;
     let refusal = wan.client("us").await.admin().remove_region("ap").await.unwrap_err();
     assert_eq!(refusal.reason(), Some("HARM_NOT_ACCEPTED"));
@@ -115,4 +116,26 @@ async fn a_region_that_does_not_answer_is_fenced_but_removed_only_with_consent()
         }
         wan.stop().await;
     }
+}
+
+#[tokio::test]
+async fn a_region_with_the_last_copy_of_a_lost_region_is_not_removed() {
+    let wan = Wan::start(&REGIONS, 1, |_| {}).await;
+    let cut = Partition { one_way: false, reset: true };
+    wan.network.partition("us", "eu", cut).unwrap();
+    wan.run("us", "ctl link pause ap").await;
+    wait_until_paused(&wan, "us").await;
+    wan.run("eu", "put k v --ack-regions 1").await;
+    wan.network.isolate("eu", cut).unwrap();
+    wan.run("us", "ctl region fence eu").await;
+    let ap = wan.client("ap").await.admin();
+    wait_until("ap knows of the fence", async || {
+        ap.get_region("eu").await.unwrap().membership() == Membership::Fenced
+    })
+    .await;
+    wan.cluster.command("us", "ctl region remove ap --yes").await.fails(4, "1 write");
+    wan.run("us", "ctl link resume ap").await;
+    wan.wait_for_count("us", 1).await;
+    wan.run("us", "ctl region remove ap --yes").await;
+    wan.stop().await;
 }

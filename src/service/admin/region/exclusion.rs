@@ -53,19 +53,15 @@ impl RegionApi {
         let name = &request.name;
         let (sole_holder_of, home_of) = self.dependents_of(name, call).await?;
         let mut answering = None;
-        if let Some(leaver) = self.leaver(name, &Decision::Fence, call).await?
-            && let Ok(left) = self.follow(&leaver, Awaited::Writes, call).await
-        {
-            if request.require_handover && left.writes > 0 {
-                self.resume(&leaver, call).await;
-                let text = format!(
-                    "{name} cannot hand over {}, which the fence would set aside for review (see `tombolo ctl link \
-                     list`)",
-                    counted(left.writes, "write")
-                );
-                return Err(unaccepted(text, "clear `require_handover`"));
+        if let Some(leaver) = self.leaver(name, &Decision::Fence, call).await? {
+            let left = self.follow(&leaver, Awaited::Writes, call).await;
+            if let Some(kept) = kept_by_fence(name, &left).filter(|_| request.require_handover) {
+                if left.is_ok() {
+                    self.resume(&leaver, call).await;
+                }
+                return Err(unaccepted(kept, "clear `require_handover`"));
             }
-            answering = Some(leaver);
+            answering = left.is_ok().then_some(leaver);
         }
         let region = self.decide_here(name, &Decision::Fence, call).await?;
         let mut unreplicated_writes = None;
@@ -164,8 +160,7 @@ impl RegionApi {
                 }
                 // The fence of a lost region must not wait.
                 Err(status)
-                    if fewest == u64::MAX
-                        && Reason::of(status) == Some(Reason::RegionUnreachable) =>
+                    if fewest == u64::MAX && Reason::of(status) != Some(Reason::RegionBusy) =>
                 {
                     return answer;
                 }
@@ -188,6 +183,24 @@ impl RegionApi {
     }
 }
 
+/// What a fence would set aside in a region that runs, according to its answer.
+fn kept_by_fence(name: &str, left: &Result<HandOverResponse, Status>) -> Option<String> {
+    let (writes, cause) = match left {
+        Ok(left) if left.writes > 0 => {
+            (counted(left.writes, "write"), "see `tombolo ctl link list`")
+        }
+        Err(status)
+            if matches!(Reason::of(status), Some(Reason::RegionBusy | Reason::UpgradeNeeded)) =>
+        {
+            ("its last writes".to_owned(), status.message())
+        }
+        Ok(_) | Err(_) => return None,
+    };
+    Some(format!(
+        "{name} cannot hand over {writes}, which the fence would set aside for review ({cause})"
+    ))
+}
+
 /// What the removal of a region would lose, according to its answer.
 fn loss_of(name: &str, left: &Result<HandOverResponse, Status>) -> Option<String> {
     match left {
@@ -202,5 +215,18 @@ fn loss_of(name: &str, left: &Result<HandOverResponse, Status>) -> Option<String
             "{name} may have writes that no other region has, which would be lost ({})",
             status.message()
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fence_needs_consent_if_the_region_answers_but_cannot_count_its_writes() {
+        let is_refused =
+            |reason: Reason| kept_by_fence("eu", &Err(reason.status("", &[]))).is_some();
+        assert!(is_refused(Reason::UpgradeNeeded) && is_refused(Reason::RegionBusy));
+        assert!(!is_refused(Reason::RegionUnreachable));
     }
 }

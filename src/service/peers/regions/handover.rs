@@ -11,11 +11,12 @@ use tombolo_edge::{
     ask::{Question, ask_all_shards},
     gateway::{Gateway, RetrySafety, halfway_to},
     hosts::Route,
+    reason::Reason,
 };
 use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
 use tombolo_shard::{Shard, ShardError};
 use tombolo_tasks::blocking;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use super::RegionCalls;
 
@@ -24,6 +25,9 @@ pub const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 impl RegionCalls {
     /// Pauses the writes of another region for this long, and asks what it has not handed over.
+    ///
+    /// # Errors
+    /// `UPGRADE_NEEDED` or `REGION_BUSY` if the region answers, but cannot tell.
     pub async fn hand_over(
         &self,
         region: RegionId,
@@ -34,7 +38,13 @@ impl RegionCalls {
             pause_ms: pause.as_millis().try_into().unwrap_or(u64::MAX),
         };
         let send = |channel, request: Request<internal::HandOverRequest>| async move {
-            HolderServiceClient::new(channel).hand_over(request).await
+            let reply = HolderServiceClient::new(channel).hand_over(request).await;
+            reply.map_err(|status| match status.code() {
+                Code::Unimplemented => {
+                    Reason::UpgradeNeeded.status("it runs an earlier release", &[])
+                }
+                _ => status,
+            })
         };
         let target = (region, self.gateway.topology().catalog_shard());
         self.call_region(target, &message, RetrySafety::ReadOnly, deadline, send).await
@@ -50,7 +60,10 @@ pub async fn serve(
     let deadline = halfway_to(gateway.call_options(&request).deadline);
     let question = HandOverShard { pause_ms: may_pause.then_some(request.get_ref().pause_ms) };
     let mut sum = internal::HandOverResponse::default();
-    for answer in ask_all_shards(gateway, &question, deadline).await.all()?.into_values() {
+    // With `NO_LEADER`, the caller would try the other nodes, and then take the region for unreachable.
+    let answers = ask_all_shards(gateway, &question, deadline).await.all();
+    let answers = answers.map_err(|status| Reason::RegionBusy.status(status.message(), &[]))?;
+    for answer in answers.into_values() {
         sum.writes += answer.writes;
         sum.catalog_writes += answer.catalog_writes;
         sum.writing_shards += answer.writing_shards;
@@ -104,7 +117,7 @@ impl Question for HandOverShard {
                 if rule.is_none() && !id.is_system() {
                     continue;
                 }
-                let count = replica.at_risk(id, rule)?.count;
+                let count = replica.at_risk(id, rule)?.count + replica.inherited_risk(id);
                 if count > 0 {
                     replica.send_at_once(id);
                 }
