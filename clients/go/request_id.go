@@ -35,7 +35,8 @@ func (c *Client) NewRequestID() RequestID {
 	ids.mutex.Lock()
 	defer ids.mutex.Unlock()
 	if ids.last.Number%requestsPerClient == 0 {
-		ids.last = RequestID{Client: max(1, rand.Uint64())}
+		// HTTP takes a smaller number in Idempotency-Key for a text.
+		ids.last = RequestID{Client: rand.Uint64() | 1<<52}
 	}
 	ids.last.Number++
 	return ids.last

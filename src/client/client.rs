@@ -103,7 +103,8 @@ impl Client {
         router: Arc<Router>,
         regions: Option<Arc<Regions>>,
     ) -> Self {
-        let client_id = rand::random::<u64>().max(1);
+        // HTTP takes a smaller number in `Idempotency-Key` for a text.
+        let client_id = rand::random::<u64>() | (1 << 52);
         let (budget, next_number) = (Budget::new(), AtomicU64::new(1));
         Self { inner: Arc::new(Inner { config, router, regions, budget, client_id, next_number }) }
     }

@@ -7,12 +7,13 @@ use prost_reflect::DynamicMessage;
 use tombolo_core::level;
 use tombolo_proto::v1::RequestId;
 
-/// A shard keeps the results of this many requests of one client.
+/// A node of release 0.6 keeps the results of this many requests of one client.
 const REQUESTS_PER_CLIENT: u64 = 16_384;
 /// From this release level on, a text has the same id as in the client libraries.
 const LIBRARY_IDS: u32 = level::SIXTH;
-/// Client numbers are random. So a text with a smaller one, such as `2027-17`, is no id.
-const RANDOM_CLIENT_MIN: u64 = 1 << 32;
+/// Generated client numbers are at least this, which is more than a time in microseconds. So a text with two smaller
+/// numbers, such as `1767877200000-42`, is no id.
+const RANDOM_CLIENT_MIN: u64 = 1 << 52;
 
 /// Creates ids, so that a write with an unknown outcome can always be repeated.
 pub(crate) struct RequestIds {
@@ -41,7 +42,9 @@ impl RequestIds {
 pub(crate) fn of_text(text: &[u8], request: &DynamicMessage, written_level: u32) -> RequestId {
     // Until then, a repeat may reach a node that knows only the hash of the text alone.
     let has_library_ids = LIBRARY_IDS <= written_level;
-    let named = parse(text).filter(|id| !has_library_ids || RANDOM_CLIENT_MIN <= id.client);
+    // The id of a text can have a small client number, but its other number is a hash, too.
+    let is_random = |id: &RequestId| RANDOM_CLIENT_MIN <= id.client.max(id.number);
+    let named = parse(text).filter(|id| !has_library_ids || is_random(id));
     named.unwrap_or_else(|| {
         let scoped = if has_library_ids { library_id(text, request) } else { None };
         scoped.unwrap_or_else(|| of_hash(blake3::hash(text).as_bytes()))
@@ -101,7 +104,10 @@ mod tests {
             RequestId { client: 10_473_278_047_964_947_015, number: 8_684_927_204_806_806_186 };
         assert_eq!(id("order 7"), documented);
         assert_eq!(id("10473278047964947015-8684927204806806186"), documented);
-        assert_eq!(Some(id("2027-17")), library_id(b"2027-17", &put()));
+        assert_eq!(id("7-8684927204806806186"), RequestId { client: 7, ..documented });
+        for text in ["2027-17", "1767877200000-42", "1767877200000000-42"] {
+            assert_eq!(Some(id(text)), library_id(text.as_bytes(), &put()), "{text}");
+        }
     }
 
     #[test]

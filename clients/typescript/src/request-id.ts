@@ -8,7 +8,8 @@ import { type Bytes, toBuffer } from './wire.js';
 /** A node of release 0.6 keeps the results of this many requests of one client. */
 const REQUESTS_PER_CLIENT = 16_384n;
 
-const firstClient = (randomBytes(8).readBigUInt64BE() >> 1n) + 1n;
+/** HTTP takes a smaller number than 2^52 in `Idempotency-Key` for a text. */
+const firstClient = (randomBytes(8).readBigUInt64BE() >> 1n) | (1n << 52n);
 let count = 0n;
 
 /** The client number changes, so that newer writes never displace the result of one that is still repeated. */

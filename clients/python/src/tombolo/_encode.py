@@ -140,7 +140,8 @@ class RequestIds:
     def next(self) -> RequestId:
         # Forked or cloned processes must not share ids, because the server would take their writes for repeats.
         if self._source is None or self._source[0] != os.getpid():
-            self._source = os.getpid(), secrets.randbits(64) or 1, threading.Lock(), itertools.count(1)
+            # HTTP takes a smaller number in `Idempotency-Key` for a text.
+            self._source = os.getpid(), secrets.randbits(64) | 1 << 52, threading.Lock(), itertools.count(1)
         _, client, lock, numbers = self._source
         with lock:
             return RequestId(client, next(numbers))
