@@ -110,6 +110,12 @@ impl Position {
         })
     }
 
+    /// The position in the form that nodes below release level 6 can read.
+    #[must_use]
+    pub fn without_expiry(self) -> Self {
+        Self { expired_until: None, ..self }
+    }
+
     fn is_unread(&self, dot: Dot) -> bool {
         self.unread.get(&dot.actor).is_some_and(|&last| dot.seq <= last)
     }

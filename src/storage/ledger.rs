@@ -13,7 +13,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tombolo_core::{
-    HybridTime, NamespaceId,
+    HybridTime, NamespaceId, Rule,
+    document::node_key,
+    element::user_key,
     ledger::{Cause, LedgerEntry, LedgerHead, LedgerId, LedgerPosition, MarkChange},
 };
 
@@ -332,6 +334,26 @@ impl ShardStore {
         let mut keys = Keys::new(self.inner.id);
         let value = self.inner.pairs.get(keys.ledger(namespace, id))?;
         value.map(|value| self.inner.decode_ledger(&value)).transpose()
+    }
+
+    /// Whether the value of an entry has expired. A field has no deadline of its own, and ends with its document.
+    ///
+    /// # Errors
+    /// If the document cannot be read.
+    pub fn has_loser_expired(
+        &self,
+        namespace: NamespaceId,
+        rule: Rule,
+        entry: &LedgerEntry,
+        now: HybridTime,
+    ) -> Result<bool, StorageError> {
+        if rule != Rule::Json {
+            return Ok(entry.loser.content.has_expired(now));
+        }
+        let key = node_key(&user_key(rule, &entry.key), &[]);
+        let root = self.record(namespace, &key)?.unwrap_or_default();
+        let deadline = root.siblings().first().and_then(|held| root.expiry_of(held));
+        Ok(root.is_dead() || deadline.is_some_and(|deadline| deadline <= now))
     }
 
     /// Returns the head of the entry at a position.

@@ -66,6 +66,7 @@ async fn each_region_has_its_own_lock_whose_numbers_grow_across_a_recovery() {
         let request = client.namespace("default").lock("job").regional();
         request.ttl(LONG).wait(Duration::ZERO).await.unwrap()
     };
+    cluster.wait_for_newest_level().await;
     let unscoped = us.namespace("default").lock("job").await.unwrap_err().to_string();
     assert!(unscoped.contains("must be global or regional"), "{unscoped}");
     let endpoints = [cluster.addresses("us"), cluster.addresses("eu")].concat();

@@ -384,7 +384,7 @@ fn print_conflict(
         Format::Raw => {
             let value = conflict.loser.and_then(|loser| loser.value);
             if value.is_none() && !conflict.loser_is_delete {
-                return Err(Failure::Absent("the lost value has expired".to_owned()));
+                return Err(Failure::Absent("the lost value or its document is gone".to_owned()));
             }
             if let Some(v1::value::Kind::Data(data)) = value.and_then(|value| value.kind) {
                 io.out.write_all(&data)?;

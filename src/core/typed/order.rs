@@ -26,14 +26,19 @@ impl ExtremeOrder {
         }
     }
 
-    /// Whether both are numbers that this order gets wrong, because of a sign or a fraction. To compare them by their
-    /// value would silently reorder binary values that only look like such numbers.
+    /// Whether a write must not compare these values. Either they are numbers that this order gets wrong, because of a
+    /// sign or a fraction; comparing those by value would silently reorder binary values that only look like numbers.
+    /// Or only one is a whole number, and their lengths contradict their bytes, which allows cycles such as 9, 10, 1a, 9.
     pub(crate) fn misjudges(self, left: &[u8], right: &[u8]) -> bool {
+        let order = self.compare(left, right);
+        let contradicts = |other: Ordering| other.is_ne() && other != order;
         let by_value = decimal(left)
             .zip(decimal(right))
             .and_then(|(first, second)| first.partial_cmp(&second));
+        let is_mixed = whole_number(left).is_some() != whole_number(right).is_some();
         self == Self::Numbers
-            && by_value.is_some_and(|order| order.is_ne() && order != self.compare(left, right))
+            && (by_value.is_some_and(contradicts)
+                || (is_mixed && contradicts(left.len().cmp(&right.len()))))
     }
 }
 
@@ -68,7 +73,8 @@ mod tests {
     fn signs_and_fractions_are_misjudged_unless_their_bytes_agree() {
         let order = ExtremeOrder::Numbers;
         assert!(order.misjudges(b"-1", b"-2") && order.misjudges(b"9.5", b"10"));
-        assert!(!order.misjudges(b"09.5", b"10.0") && !order.misjudges(b"-1", b"2"));
+        assert!(!order.misjudges(b"09.5", b"10.0"));
+        assert!(order.misjudges(b"9", b"1a") && order.misjudges(b"1a", b"9"), "no cycle");
         assert!(!order.misjudges(b"2026-09-01", b"2026-10-01"));
     }
 }

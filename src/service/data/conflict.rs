@@ -145,6 +145,14 @@ impl ConflictApi {
         let position = entry.position(namespace.id);
         let review =
             self.values.ledger_head(&shard, namespace.id, position).await?.and_then(|it| it.review);
+        let has_expired = {
+            let id = namespace.id;
+            let rule = namespace.rule;
+            let entry = entry.clone();
+            let now = shard.clock().now();
+            shard.read(move |store| store.has_loser_expired(id, rule, &entry, now)).await
+        };
+        let has_expired = has_expired.map_err(|error| self.gateway.status(error))?;
         self.gateway.check_still_held(&shard, namespace.id)?;
         let scope = Scope::new(&self.gateway, namespace.id);
         let key = element::user_key(namespace.rule, &entry.key);
@@ -166,7 +174,6 @@ impl ConflictApi {
             .unwrap_or_else(|| encode_without_value(topology, entry.winner, entry.winner_time));
         let mut loser = encode_without_value(topology, entry.loser.dot, entry.loser.time);
         if let Some(data) = entry.loser.content.data() {
-            let has_expired = entry.loser.content.has_expired(shard.clock().now());
             loser.value = (!has_expired).then(|| encode_data(data.clone()));
             loser.expire_time = entry.loser.content.expire().map(timestamp);
         }

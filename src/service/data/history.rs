@@ -12,6 +12,7 @@ use tombolo_core::{
     access::Verb,
     element::Element,
     key::check_key,
+    level,
     stamp::{Purpose, Stamp},
 };
 use tombolo_edge::{
@@ -130,7 +131,11 @@ impl HistoryApi {
         let page = blocking(search).await.map_err(|error| gateway.status(error))?;
 
         let topology = gateway.topology();
-        let token = |next: Position| encode_text_token(gateway.token_key(), hash, &next.to_bytes());
+        let token = |next: Position| {
+            let is_understood = level::SIXTH <= topology.written_level();
+            let next = if is_understood { next } else { next.without_expiry() };
+            encode_text_token(gateway.token_key(), hash, &next.to_bytes())
+        };
         let writes = if rule == Rule::Json { without_implied(page.writes) } else { page.writes };
         let encode = |write: Write| {
             let is_past = matches!(write.fate, Fate::Overwritten | Fate::Gone)

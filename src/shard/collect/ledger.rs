@@ -4,7 +4,7 @@ use tombolo_core::{
     Command, HybridTime, NamespaceId,
     annex::{AnnexChange, ChangeAnnex},
     command::RemoveConflicts,
-    ledger::{Cause, LedgerEntry, LedgerPosition},
+    ledger::{Cause, LedgerPosition},
 };
 
 use super::{Cleaner, commands};
@@ -49,12 +49,11 @@ impl Cleaner {
         let sizes = self.shard.store().ledger_sizes();
         let search = |&namespace: &NamespaceId| {
             // Nobody reviews the conflicts of the catalog, or of a deleted namespace.
-            let has_reviews = self.shards.catalog().current().with_id(namespace).is_some();
+            let rule = self.shards.catalog().current().with_id(namespace).map(|found| found.rule);
             // Only their age limits late writes, once they exceed a budget of their own.
             let keeps_late = sizes
                 .get(&namespace)
                 .is_none_or(|size| size.late_bytes <= self.config.ledger.bytes);
-            // A field of a document has no deadline of its own.
             let policy = self.shard.policy(namespace);
             let max_ttl_ms =
                 policy.map_or(0, |policy| policy.version().settings.retention.max_ttl_ms);
@@ -67,14 +66,13 @@ impl Cleaner {
                                 && head.cause != Cause::Merged
                                 && (keeps_late || head.cause != Cause::Epoch)
                         });
-                    if !(has_reviews && awaits_review) {
+                    let Some(rule) = rule.filter(|_| awaits_review) else { return Ok(true) };
+                    let Some(entry) = store.ledger_entry(namespace, position.id)? else {
                         return Ok(true);
-                    }
-                    let entry = store.ledger_entry(namespace, position.id)?;
-                    Ok(entry.is_none_or(|LedgerEntry { loser, .. }| {
-                        let age_ms = now.physical_ms().saturating_sub(loser.time.physical_ms());
-                        loser.content.has_expired(now) || (1..=age_ms).contains(&max_ttl_ms)
-                    }))
+                    };
+                    let age_ms = now.physical_ms().saturating_sub(entry.loser.time.physical_ms());
+                    Ok((1..=age_ms).contains(&max_ttl_ms)
+                        || store.has_loser_expired(namespace, rule, &entry, now)?)
                 },
             )
         };

@@ -39,3 +39,27 @@ async fn an_expired_value_leaves_the_history_at_its_deadline() {
     }
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_field_is_not_shown_after_its_document_has_expired() {
+    let (cluster, us, eu) = Cluster::start_pair(1).await;
+    cluster.wait_for_newest_level().await;
+    us.admin().create_namespace("documents", Rule::Json).await.unwrap();
+    wait_for_namespace(&eu, "documents").await;
+    with_links_paused(&us, &eu, async || {
+        us.namespace("documents").put("k", r#"{"code":1}"#).ttl(HOUR).await.unwrap();
+        eu.namespace("documents").put("k", r#"{"code":2}"#).ttl(HOUR).await.unwrap();
+    })
+    .await;
+    let ledger = us.conflicts("documents");
+    let rows = async || ledger.list(&ConflictFilter::default(), 10).await.unwrap().rows;
+    wait_until("us has the conflict", async || !rows().await.is_empty()).await;
+    let id = rows().await.remove(0).id;
+    let lost = async || ledger.get(&id).await.unwrap().conflict.unwrap().loser.unwrap().value;
+    assert!(lost().await.is_some());
+    for node in cluster.nodes.iter().rev() {
+        node.running().clock().set_offset_ms(2 * 3_600_000);
+    }
+    assert_eq!(lost().await, None);
+    cluster.stop().await;
+}

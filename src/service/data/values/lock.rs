@@ -83,6 +83,10 @@ impl LockCommit<'_> {
             return Ok(());
         }
         let topology = self.gateway().topology();
+        // Until the upgrade is finished, the answer would depend on the node.
+        if topology.written_level() < level::SIXTH {
+            return Ok(());
+        }
         let policy = topology.policies.in_force(self.namespace);
         if policy.version.settings.holders(&topology.regions()).len() < 2 {
             return Ok(());

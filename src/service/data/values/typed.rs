@@ -555,10 +555,10 @@ pub(crate) fn refusal_status(
             .status(with_path("there is no counter to touch".to_owned()), &metadata),
         MutationError::Incomparable => {
             let text =
-                with_path(format!("`{operation}` cannot compare this number with the stored one"));
-            let remedy = "use whole numbers without a sign, such as cents, or add an offset";
+                with_path(format!("`{operation}` cannot compare this value with the stored one"));
+            let remedy = "use only whole numbers without a sign, or values of one length";
             Reason::RequestInvalid
-                .status(format!("{text}, because of a sign or a fraction; {remedy}"), &metadata)
+                .status(format!("{text}, because only one is a whole number, or because of a sign or a fraction; {remedy}"), &metadata)
         }
         MutationError::Insufficient => Reason::CounterInsufficient
             .status("the subtraction would take the bounded counter below zero", &metadata),
