@@ -95,7 +95,7 @@ impl Operations {
         self.push(Action::Enable(false))
     }
 
-    /// Raises a maximum. Values are compared bytewise, so numbers need a fixed width, big-endian.
+    /// Raises a maximum. Two values with only decimal digits are compared as numbers, and all others bytewise.
     pub fn maximum(self, value: impl IntoBytes) -> Self {
         self.push(Action::Maximum(value.into_bytes()))
     }

@@ -279,9 +279,9 @@ pub enum Rule {
     Map,
     /// A flag: enabling wins over a concurrent disabling
     Flag,
-    /// The largest value, compared bytewise
+    /// The largest value; whole numbers are compared as numbers, all else bytewise
     Max,
-    /// The smallest value, compared bytewise
+    /// The smallest value; whole numbers are compared as numbers, all else bytewise
     Min,
     /// A counter that never falls below zero, even during a partition
     Bounded,

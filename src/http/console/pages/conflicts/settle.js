@@ -233,7 +233,7 @@ function DroppedContent({ namespace, id, next, onSettled }) {
     const titleOf = (version) => (isInput && version && isWinner(version) ? 'Merged result' : 'Present');
     const done = write.result;
     const choosing = allowed && !done && !merging;
-    const expired = !!loser.expireTime && !loser.value;
+    const expired = !loserIsDelete && !loser.value;
     const replaced = !done && !review && !current.some(isWinner);
     /** @param {Decision} decision @param {string} title */
     const button = (decision, title, style = '') =>
@@ -258,7 +258,7 @@ function DroppedContent({ namespace, id, next, onSettled }) {
       ${review && !done &&
       html`<${Note} tone="ok" title="${outcome(review, inField)}."><span>Reviewed <${Ago} time=${review.reviewTime} />.</span><//>`}
       <div class="panes">
-        <${Pane} title=${lostTitle} tone=${isInput ? 'idle' : 'bad'} version=${loser} other=${current[0]?.value} lost absent=${expired ? 'The value has expired.' : 'A deletion.'} children=${choosing && restore} />
+        <${Pane} title=${lostTitle} tone=${isInput ? 'idle' : 'bad'} version=${loser} other=${current[0]?.value} lost absent=${expired ? 'The value has expired, or its document is gone.' : 'A deletion.'} children=${choosing && restore} />
         ${(current.length ? current : [undefined]).map(
           (version, at) => html`<${Pane} title=${titleOf(version)} tone="ok" version=${version} other=${loser.value} absent=${inField ? 'The field has no value.' : undefined} children=${choosing && !at && keep} />`,
         )}
