@@ -52,6 +52,8 @@ pub struct Data {
     pub stored: Stored,
     /// [`crate::Mutant::SkipDeletionsInTree`].
     pub skips_deletions: bool,
+    /// The newest by default.
+    pub level: Option<u32>,
 }
 
 impl Data {
@@ -153,7 +155,7 @@ impl ShardState for Data {
     }
 
     fn level(&self) -> u32 {
-        tombolo_core::level::NEWEST
+        self.level.unwrap_or(tombolo_core::level::NEWEST)
     }
 
     fn branch(&self) -> u32 {

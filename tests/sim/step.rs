@@ -23,6 +23,8 @@ pub struct History {
     pub pauses_streams: bool,
     /// The key whose shard is simulated after a split.
     pub followed_key: u8,
+    /// The code of the release level at which the regions execute their commands.
+    pub level: u32,
     pub steps: Vec<Step>,
 }
 
@@ -166,7 +168,16 @@ impl History {
         }
         let steps = with_rewinds(with_repeats(steps, seed, regions), seed, regions);
         let steps = with_few_links(with_backups(steps, seed, regions), seed, regions);
-        Self { regions, rule, batch, page, pauses_streams, followed_key: 0, steps }
+        Self {
+            regions,
+            rule,
+            batch,
+            page,
+            pauses_streams,
+            followed_key: 0,
+            level: tombolo_core::level::NEWEST,
+            steps,
+        }
     }
 }
 

@@ -212,6 +212,7 @@ impl World {
         let ids = || (1..=history.regions + 1).map(RegionId);
         let region = |(at, id): (usize, RegionId)| {
             let mut region = Region::new(id, at < initial, ids());
+            region.data.level = Some(history.level);
             region.data.skips_deletions = mutant == Some(Mutant::SkipDeletionsInTree);
             region
         };

@@ -201,6 +201,7 @@ fn history_of(regions: u16, events: &[Event]) -> History {
         page: 1,
         pauses_streams: true,
         followed_key: 0,
+        level: tombolo_core::level::NEWEST,
         steps,
     }
 }
@@ -291,8 +292,10 @@ fn staged_records_of_a_fenced_region_are_dropped() {
         .concat(),
     );
     assert!(run_history(&history, None).unwrap().staged > 0);
-    // The next comparison usually corrects the error, so only few seeds catch this bug.
-    let history = History::without_merges(11_129, 5);
+    // The next comparison usually corrects the error, so only few seeds catch this bug. This one needs puts that
+    // leave no entry in the ledger.
+    let history =
+        History { level: tombolo_core::level::FIFTH, ..History::without_merges(11_129, 5) };
     assert_eq!(run_history(&history, None).err(), None);
     assert!(run_history(&history, Some(Mutant::KeepStaged)).is_err());
 }

@@ -176,6 +176,7 @@ impl World {
         for (region, &id) in self.regions.iter_mut().zip(&ids) {
             *region = Region::new(id, false, ids.iter().copied());
             region.data.skips_deletions = data.skips_deletions;
+            region.data.level = data.level;
         }
         self.links.values_mut().for_each(|link| *link = Link::default());
         self.clients.clear();

@@ -43,7 +43,8 @@ pub(super) async fn undo_bad_job(tour: &mut Tour) -> anyhow::Result<String> {
         command.arg(place.path()).args(options);
         command
     };
-    let mut follow = command(&["backup", "follow"], &["--interval", "500ms"]);
+    let mut follow =
+        command(&["backup", "follow"], &["--interval", "500ms", "--accept", "exposure"]);
     let mut follower = follow.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
     eventually(CONVERGENCE_TIMEOUT, || async {
         let list = json_of(command(&["backup", "list"], &[])).await.map_err(|it| it.to_string())?;
