@@ -42,6 +42,8 @@ def test_the_examples_of_a_release_run(release: str, secure: Demo, connect: Call
         in_eu.namespace("carts").await_replication(1)
 
         program = (RECORDED / release / "examples.py").read_text().replace(".shop.", f".{secure.cluster_id}.")
+        # The upgrade step of 0.7 for locks in a cluster with several regions.
+        program = program.replace('db.lock("report", ', 'db.lock("report", regional=True, ')
         addresses = {
             **dict.fromkeys(["localhost:7101", "localhost:7105", "10.0.0.1:7101", "10.0.0.2:7101"], demo.nodes["us-1"]),
             **dict.fromkeys(["localhost:7113", "10.1.0.1:7101"], demo.nodes["eu-1"]),
