@@ -83,7 +83,8 @@ async fn restore(release: &mut Release, backups: &str, shards: u16) -> String {
     connect(vec![address.clone()]).await;
     release.succeeds_at(&address, &["backup", "verify", backups]).await;
     // With policies, a backup lacks the namespace that only another region held.
-    let options: &[&str] = if release.listed.has_policies() { &["--rehome", "--accept", "loss"] } else { &[] };
+    let options: &[&str] =
+        if release.listed.has_policies() { &["--rehome", "--accept", "loss"] } else { &[] };
     let restore = [&["backup", "restore", backups], options].concat();
     release.succeeds_at(&address, &restore).await;
     address

@@ -7,7 +7,7 @@ components: [../tls]
 images:
   - name: tombolo
     newName: registry.example.com/tombolo
-    newTag: 0.6.0
+    newTag: 0.7.0
 generatorOptions:
   disableNameSuffixHash: true
 configMapGenerator:

@@ -160,7 +160,10 @@ async fn pages_of_other_sites_are_refused() {
         assert_eq!((probe.status, &*probe.body), (200, &b"ready\n"[..]));
     }
     assert!(String::from_utf8_lossy(&http.get("/readyz?verbose").await.body).contains("[+]"));
-    assert!(String::from_utf8_lossy(&http.get("/admin/log-filter").await.body).contains("as configured"));
+    assert!(
+        String::from_utf8_lossy(&http.get("/admin/log-filter").await.body)
+            .contains("as configured")
+    );
     for origin in
         ["http://other.test", "null", "http://localhost:7105", "http://localhost:7104.other.test"]
     {
