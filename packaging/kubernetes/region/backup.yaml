@@ -31,6 +31,7 @@ spec:
           containers:
             - name: backup
               image: tombolo
+              # With ../encryption, the command refuses to run without --encrypt-to=age1..., or --accept=exposure.
               args: [backup, create, "s3://BUCKET/tombolo", --keep=7]
               envFrom:
                 - configMapRef:

@@ -267,7 +267,8 @@ pub(crate) fn own_command(program: &Path) -> tokio::process::Command {
     {
         command.env_remove(name);
     }
-    command.kill_on_drop(true);
+    // With a terminal as its input, a command would ask questions.
+    command.stdin(std::process::Stdio::null()).kill_on_drop(true);
     command
 }
 
