@@ -48,7 +48,9 @@ describe('a region with access control', () => {
     await signIn(page, tokens.reader);
     const timeIn = async (scope) => Date.parse(await scope.locator('time').getAttribute('datetime'));
     const deleted = await timeIn(page.getByRole('row', { name: /^2 us \S+ admin deleted/ }));
-    const written = await timeIn(page.getByRole('row', { name: /^1 us \S+ admin lemon/ }));
+    // This token may not write the key, so it does not get the deleted value.
+    const written = await timeIn(page.getByRole('row', { name: /^1 us \S+ admin withheld/ }));
+    assert.doesNotMatch(await page.content(), /lemon/);
     assert.deepEqual([written <= between, between < deleted], [true, true]);
     assert.equal(await timeIn(page.getByText('deleted the key')), deleted);
     await accessible(page);
