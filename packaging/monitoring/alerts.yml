@@ -349,18 +349,17 @@ groups:
 
       # One region's backup suffices. A namespace that only some regions hold needs a backup of one of them.
       # Only one node reports a backup, so the range bridges its missed scrapes.
-      # The Prometheus Operator renames the label `namespace` to `exported_namespace`.
       - alert: TomboloBackupTooOld
         expr: |
           (
             count by (cluster) (tombolo_build_info)
             unless min by (cluster) (last_over_time(tombolo_backup_age_seconds[10m])) <= 36 * 3600
           )
-          or on (cluster) min by (cluster, namespace, exported_namespace) (tombolo_backup_namespace_age_seconds) > 36 * 3600
+          or on (cluster) min by (cluster, namespace) (tombolo_backup_namespace_age_seconds) > 36 * 3600
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: No region has a backup{{ with or $labels.exported_namespace $labels.namespace }} of namespace {{ . }}{{ end }} from the last 36 hours.
+          summary: No region has a backup{{ with $labels.namespace }} of namespace {{ . }}{{ end }} from the last 36 hours.
           runbook: docs/operate/runbooks/backup-old.md
 
       # A follower reports every 30 seconds. This fires after half of the default of watch.history_time, before a gap.
