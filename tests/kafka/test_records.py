@@ -56,7 +56,7 @@ def test_no_change_overtakes_a_refused_one(feed, front, idempotence):
         # A partition that has just acknowledged a record gets the changes of a key without waiting.
         versions = (json.dumps({"version": it, "text": "x" * 100_000}) for it in range(5, 12))
         lines = "".join(json.dumps({"key": "report", "value": it}) + "\n" for it in versions)
-        run(TOMBOLO, "load", "-", "--format", "jsonl", data=lines.encode())
+        run(TOMBOLO, "load", "-", "--format", "jsonl", "--allow", "repeated-keys", data=lines.encode())
         last = json.loads(run(TOMBOLO, "get", "report", "-o", "raw"))
         wait_until("the last change", lambda: events(feed.name)[-1]["after"]["value"] == last)
     assert [it["after"]["value"]["version"] for it in events(feed.name)] == list(range(12))

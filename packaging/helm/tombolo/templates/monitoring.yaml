@@ -21,6 +21,9 @@ spec:
         serverName: {{ quote $v.serverName }}
         ca:
           secret: {name: {{ quote $v.secret }}, key: ca.crt}
+      # The operator renames a metric's label `namespace`, by which the alerts tell Tombolo's namespaces apart.
+      metricRelabelings:
+        - {action: replace, sourceLabels: [exported_namespace], regex: (.+), targetLabel: namespace}
       # The alerts and dashboards need these labels.
       relabelings:
         - {action: replace, targetLabel: job, replacement: "tombolo-{{ $v.region }}"}
