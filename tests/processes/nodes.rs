@@ -240,9 +240,17 @@ mod slow {
         for server in &mut old {
             server.kill().await;
         }
+        let confirmation = format!("--set=moved_from={}", port_after(old[0].ports(), 1));
+        let start = |dir, join: Option<&Server>| {
+            let ports = server_ports();
+            let mut arguments = Server::arguments(ports, join);
+            arguments.extend(SMALL_FILES.map(str::to_owned));
+            arguments.push(confirmation.clone());
+            Server::start_with(dir, ports, &arguments)
+        };
         let [first, second, third] = old.map(|server| server.data_dir.clone());
-        let first = Server::start(first, None);
-        let _others = [second, third].map(|dir| Server::start(dir, Some(&first)));
+        let first = start(first, None);
+        let _others = [second, third].map(|dir| start(dir, Some(&first)));
 
         let client = first.client().await;
         put(&client, "after").await;

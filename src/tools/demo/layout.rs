@@ -370,6 +370,7 @@ impl Layout {
         let entry = |peer: &NodePlan| NodeEntry { id: peer.node_id, addresses: peer.addresses() };
         let peers = || self.nodes_of(&node.region);
         let is_listed = |peer: &&NodePlan| self.is_founder(peer) || peer.node_id == node.node_id;
+        let has_access_control = self.certificates.is_some() && self.cluster_key_file.is_some();
         let config = toml::to_string(&NodeConfig {
             cluster_id: &self.shape.cluster_id,
             cluster_key_file: self.cluster_key_file.as_deref(),
@@ -381,12 +382,10 @@ impl Layout {
             data_dir: node.data_dir(),
             shards: self.shape.shards,
             join,
-            insecure: !node.client.ip().is_loopback() && self.certificates.is_none(),
+            insecure: !node.client.ip().is_loopback() && !has_access_control,
             listen: node.addresses(),
             tls: self.certificates.as_ref().map(|certificates| certificates.section(node)),
-            // Access control needs both.
-            access: (self.certificates.as_ref().zip(self.cluster_key_file.as_ref()))
-                .map(|_| BTreeMap::from([("admins", [ADMIN])])),
+            access: has_access_control.then(|| BTreeMap::from([("admins", [ADMIN])])),
             nodes: peers().filter(is_listed).map(entry).collect(),
             regions,
             catalog: BTreeMap::from([("home", home)]),
