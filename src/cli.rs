@@ -18,7 +18,7 @@ use tombolo::{
 };
 use tombolo_commands::{DataCommand, Io, Pipes, arguments};
 use tombolo_net::TlsError;
-use tombolo_text::{hide_secrets, printable};
+use tombolo_text::{Warning, hide_secrets, printable};
 
 /// A multi-master replicated key-value database.
 #[derive(Debug, Parser)]
@@ -204,6 +204,12 @@ pub fn main() -> ExitCode {
             if let Err(error) = arguments::check_connection_variables() {
                 return refuse(&error);
             }
+            if let DataCommand::Sink(sink) = &*command
+                && let Err(error) = sink.hide_webhook()
+            {
+                let text = "cannot hide the URL from the list of processes; use --webhook @FILE";
+                return refuse(&anyhow::anyhow!("{text}: {error}"));
+            }
             if command.is_background_work() {
                 // A node may run on the same machine.
                 tombolo_tasks::lower_priority();
@@ -294,7 +300,7 @@ fn run_config_command(command: ConfigCommand) -> ExitCode {
         Ok(warnings) => {
             for warning in warnings {
                 // There is no other place to report that standard error is closed.
-                let _ = writeln!(std::io::stderr(), "warning: {}", printable(&warning));
+                let _ = writeln!(std::io::stderr(), "{}", Warning::Finding.of(warning));
             }
             print("the configuration is valid\n")
         }

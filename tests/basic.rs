@@ -14,3 +14,4 @@ mod promises;
 mod released;
 mod releases;
 mod stores;
+mod warnings;

@@ -298,9 +298,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             consent,
             ..
         } => {
-            if connection.namespace.is_some() {
-                writeln!(io.err, "warning: a backup has all namespaces, not only the chosen one")?;
-            }
+            refuse_namespace(connection)?;
             let recipients = read_recipients(encrypt_to, recipients_file)?;
             let target = match open_target(place, io) {
                 Err(error @ BackupError::Settings(_)) => {
@@ -339,9 +337,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             consent,
             ..
         } => {
-            if connection.namespace.is_some() {
-                writeln!(io.err, "warning: a backup has all namespaces, not only the chosen one")?;
-            }
+            refuse_namespace(connection)?;
             let (recipients, target) =
                 (read_recipients(encrypt_to, recipients_file)?, open_target(place, io)?);
             let (client, _) = connection.connect(io, Some(TIMEOUT)).await?;
@@ -458,6 +454,11 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
         }
     }
     Ok(Exit::Ok)
+}
+
+fn refuse_namespace(connection: &Connection) -> Result<(), Failure> {
+    let text = "a backup has all namespaces, so leave out -n; `tombolo dump` writes only one";
+    if connection.namespace.is_some() { Err(Failure::Usage(text.to_owned())) } else { Ok(()) }
 }
 
 fn read_recipients(keys: &[String], files: &[PathBuf]) -> Result<Recipients, BackupError> {

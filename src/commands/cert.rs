@@ -16,6 +16,7 @@ use std::time::{Duration, SystemTime};
 use tombolo_authority::{Directory, Error};
 use tombolo_health::show::days_until;
 use tombolo_net::Principal;
+use tombolo_text::Warning;
 
 pub use create::{CreateCert, NodeHosts, Nodes};
 pub use renew::{RenewCert, RotationStep};
@@ -101,12 +102,12 @@ fn warn_of_restricted_address(names: &[String], io: &mut Io) -> std::io::Result<
     if names.is_empty() {
         return Ok(());
     }
-    writeln!(
-        io.err,
-        "warning: gRPC clients in Python and Java refuse a certificate with an IP address if its CA \
+    let text = format!(
+        "gRPC clients in Python and Java refuse a certificate with an IP address if its CA \
          restricts addresses; with authority/root.pem in place, run `tombolo cert renew {}`",
         names.join(" ")
-    )
+    );
+    writeln!(io.err, "{}", Warning::Advice.of(text))
 }
 
 /// Warns of what the operator has to renew.
@@ -116,12 +117,12 @@ fn print_warnings(directory: &Directory, io: &mut Io) -> Result<(), Failure> {
     warn_of_restricted_address(&names, io)?;
     let expiry = directory.expiry()?;
     if expiry < SystemTime::now() + ROOT_WARNING {
-        writeln!(
-            io.err,
-            "warning: the root CA expires on {}, and all certificates with it; replace it with \
+        let text = format!(
+            "the root CA expires on {}, and all certificates with it; replace it with \
              `tombolo cert renew --ca`",
             day(expiry)
-        )?;
+        );
+        writeln!(io.err, "{}", Warning::Advice.of(text))?;
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use std::io::Write;
 
 use clap::ValueEnum;
 use tombolo_client::Error;
-use tombolo_text::printable;
+use tombolo_text::Warning;
 
 use crate::ctl::confirm::{confirm, is_interactive};
 use crate::exit::Failure;
@@ -103,7 +103,7 @@ impl Consent {
 }
 
 fn warnings(consequences: &[&Consequence]) -> String {
-    let line = |consequence: &&Consequence| format!("warning: {}\n", printable(&consequence.text));
+    let line = |consequence: &&Consequence| Warning::Accepted.of(&consequence.text) + "\n";
     consequences.iter().map(line).collect()
 }
 

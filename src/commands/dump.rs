@@ -9,9 +9,9 @@ mod losses;
 mod output;
 pub(crate) mod region;
 
-use crate::backup::protection::check_dump;
+use crate::backup::protection::is_encrypted;
 use crate::connection::{Connection, DEFAULT_NAMESPACE};
-use crate::consent::Consent;
+use crate::consent::{Consent, Harm};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::lines::{FileType, LineFormat, Record, is_stream};
@@ -26,12 +26,13 @@ use losses::Losses;
 use output::{Output, Written};
 use region::Records;
 use std::io::Write;
+use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tombolo_core::ShardId;
 use tombolo_stored::StoredNamespace;
-use tombolo_text::printable;
+use tombolo_text::{Warning, printable};
 
 /// Long enough for a leader change.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,7 +44,8 @@ const READ_AHEAD_MAX: usize = 256;
 ///
 /// Records keep their expiry times and concurrent values, and a typed value has a record for each
 /// element. FILE is replaced only by a finished dump. If a data directory is damaged or may lack
-/// writes, the dump has what is there, and the exit code is 1.
+/// writes, the dump has what is there, and the exit code is 1. Encrypted data is written to a
+/// pipe, but to a file only with --accept exposure.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -213,10 +215,10 @@ impl Dump {
     async fn records(&self, prefix: Bytes, start: Bytes, io: &mut Io) -> Result<Origin, Failure> {
         let Some(dir) = &self.data_dir else {
             let (client, keys) = self.connection.connect(io, Some(TIMEOUT)).await?;
-            if !is_stream(&self.file) {
-                check_dump(&client, keys.name(), self.consistency, &self.consent, io).await?;
-            }
             let cluster = client.cluster().await?;
+            if is_encrypted(&cluster) {
+                self.check_exposure(&format!("region {}", cluster.region), io)?;
+            }
             // Clusters and regions can have equal names.
             let name = format!(
                 "namespace {} of region {} ({:x}) in cluster {}",
@@ -234,16 +236,35 @@ impl Dump {
         let name = self.connection.namespace.clone().unwrap_or_else(|| DEFAULT_NAMESPACE.into());
         let (dir, wanted, key) = (dir.clone(), name.clone(), self.key.clone());
         let shards = Vec::from_iter(self.shards.iter().copied().map(ShardId));
-        let open = move || open(&dir, key.keyring(&dir)?, &wanted, &shards).map_err(Failure::from);
+        let open = move || {
+            let keyring = key.keyring(&dir)?;
+            Ok::<_, Failure>((keyring.is_some(), open(&dir, keyring, &wanted, &shards)?))
+        };
         let opened = tokio::task::spawn_blocking(open).await;
-        let namespace = opened.map_err(|error| Failure::Other(error.to_string()))??;
+        let (has_key, namespace) = opened.map_err(|error| Failure::Other(error.to_string()))??;
+        if has_key {
+            self.check_exposure("the data directory", io)?;
+        }
         namespace
             .gaps()
             .iter()
-            .try_for_each(|gap| writeln!(io.err, "warning: {}", printable(gap)))?;
+            .try_for_each(|gap| writeln!(io.err, "{}", Warning::Failing.of(gap)))?;
         let has_gaps = !namespace.gaps().is_empty();
         let records = read_directory(namespace, prefix, start);
         Ok(Origin { name: format!("namespace {name}"), records, has_gaps })
+    }
+
+    /// Refuses to store the data of an encrypted `source` in the clear. A pipe or a terminal stores nothing.
+    fn check_exposure(&self, source: &str, io: &mut Io) -> Result<(), Failure> {
+        let is_stored = match std::fs::metadata(&self.file) {
+            _ if self.file.as_os_str() == "-" => io.out_is_file,
+            Ok(file) => file.is_file() || file.file_type().is_block_device(),
+            Err(_) => true,
+        };
+        let text = format!(
+            "{source} is encrypted, but the file of the dump is not; pipe the dump into a program such as age"
+        );
+        self.consent.check(is_stored.then(|| Harm::Exposure.of(text)).as_slice(), "written", io)
     }
 
     /// What decides the content, as one line. The endpoint is no part of it, because another node of the

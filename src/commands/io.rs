@@ -22,6 +22,8 @@ pub struct Io {
     pub input: Box<dyn Read + Send>,
     pub input_is_tty: bool,
     pub out_is_tty: bool,
+    /// Whether standard output is redirected to a regular file.
+    pub out_is_file: bool,
     pub err_is_tty: bool,
     pub env: BTreeMap<String, String>,
     /// Resolves when the user interrupts the command.
@@ -64,6 +66,8 @@ impl Io {
             input: Box::new(pipes.input()),
             input_is_tty: std::io::stdin().is_terminal(),
             out_is_tty: std::io::stdout().is_terminal(),
+            out_is_file: rustix::fs::fstat(std::io::stdout())
+                .is_ok_and(|file| rustix::fs::FileType::from_raw_mode(file.st_mode).is_file()),
             err_is_tty: std::io::stderr().is_terminal(),
             env: std::env::vars_os()
                 .filter_map(|(name, value)| {

@@ -14,7 +14,7 @@
 //! * Nothing is written before the options, the format and the resume file are checked.
 //!
 //! Modules: `source` unpacks and decodes the input, `input` chooses its format; `json`, `export`, `tsv` and
-//! `table` (with `rows`, `layout` and `readings`) read the formats into a `sink`; `change` turns records
+//! `table` (with `rows`, `layout`, `readings` and `totals`) read the formats into a `sink`; `change` turns records
 //! into writes; `repeats` compares records with each other, and `elements` with stored sets and maps.
 //!
 //! Not here: batches and retries (`tombolo-client`).
@@ -33,6 +33,7 @@ mod rows;
 mod sink;
 mod source;
 mod table;
+mod totals;
 mod tsv;
 
 use crate::connection::Connection;
@@ -56,7 +57,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tombolo_client::{BulkWriter, Error, FailedWrite, Keyspace};
 use tombolo_core::Rule;
-use tombolo_text::printable;
+use tombolo_text::{Warning, printable};
 
 pub use options::LoadFormat;
 
@@ -122,7 +123,12 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
     };
     let skipped = saved
         .unwrap_or_else(|| SavedProgress { namespace: keys.name().into(), ..Default::default() });
-    let rule = if args.replace { decode_rule(keys.rule().await?) } else { rule_of(&keys).await };
+    // A load of plain values does not depend on the catalog's shard, and its writes report a missing namespace or right.
+    let (rule, no_comparison) = match keys.rule().await {
+        Ok(rule) => (decode_rule(rule), None),
+        Err(error) if args.replace => return Err(error.into()),
+        Err(error) => (None, (!args.merge).then(|| error.to_string())),
+    };
     let has_elements = matches!(rule, Some(Rule::Set | Rule::Map));
     let reader = Reader {
         file: args.file.clone(),
@@ -130,6 +136,7 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
         options: args.input.clone(),
         rule,
         collects_elements: has_elements && !args.merge && may_have_keys(&keys).await,
+        no_comparison,
         loaded: skipped.clone(),
     };
     let mut interrupt = std::mem::replace(&mut io.interrupt, Box::pin(std::future::pending()));
@@ -190,12 +197,6 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
         Some(Format::Table | Format::Raw) | None => writeln!(io.err, "{}", summary.line())?,
     }
     Ok(Exit::Ok)
-}
-
-/// The rule of a namespace, if the region tells it. A load of plain values does not depend on the
-/// catalog's shard, and its writes report a missing namespace or right.
-async fn rule_of(keys: &Keyspace) -> Option<Rule> {
-    decode_rule(keys.rule().await.ok()?)
 }
 
 fn decode_rule(rule: tombolo_client::proto::Rule) -> Option<Rule> {
@@ -525,8 +526,8 @@ impl Loader {
         {
             self.saved_at = Instant::now();
             if let Err(error) = self.loaded().save(path) {
-                let text = format!("warning: the progress is not saved: {}: {error}", show(path));
-                self.progress.note(&text, io)?;
+                let text = format!("the progress is not saved: {}: {error}", show(path));
+                self.progress.note(&Warning::Housekeeping.of(text), io)?;
                 self.save_to = None;
             }
         }

@@ -205,9 +205,11 @@ pub(crate) fn holder() -> String {
 }
 
 fn describe(process: u32) -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
-    let host = host.as_deref().map_or("an unknown host", str::trim);
-    format!("process {process} on {host}")
+    format!("process {process} on {}", host_name().as_deref().unwrap_or("an unknown host"))
+}
+
+pub(crate) fn host_name() -> Option<String> {
+    Some(std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim().to_owned())
 }
 
 /// The exit code that a shell would report. After SIGINT, this process ends by that signal instead: a shell

@@ -5,6 +5,7 @@ use std::io::Write as _;
 use futures::TryStreamExt as _;
 use serde_json::value::RawValue;
 use tombolo_client::IndexValue;
+use tombolo_text::Warning;
 
 use crate::connection::Connection;
 use crate::data::EntryPrinter;
@@ -132,7 +133,11 @@ pub(crate) async fn query(args: &Query, io: &mut Io) -> Result<Exit, Failure> {
     }
     printer.finish(io)?;
     if hits.is_incomplete() {
-        writeln!(io.err, "warning: the index is incomplete, so keys may be missing")?;
+        writeln!(
+            io.err,
+            "{}",
+            Warning::Accepted.of("the index is incomplete, so keys may be missing")
+        )?;
     }
     session.save()?;
     Ok(Exit::Ok)

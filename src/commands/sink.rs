@@ -7,20 +7,25 @@ use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{Format, json_list, show_instant, table_with_optional};
 use serde::Serialize;
+use std::ffi::OsString;
 use std::io::Write;
 use std::net::SocketAddr;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 use tokio::net::TcpListener;
 use tombolo_sink::{
-    EVENT_TYPES, Error, KafkaOptions, Options, Receiver, RefusalOptions, Report, Sasl,
+    EVENT_TYPES, Error, KafkaOptions, MetricsPort, Options, Receiver, RefusalOptions, Report, Sasl,
     SaslMechanism, Sink, State, Status, TlsOptions, WebhookFormat, WebhookOptions,
 };
-use tombolo_text::{parse_duration, printable};
+use tombolo_text::{Warning, parse_duration, printable};
 
 pub(crate) const STATE_NAMESPACE: &str = "sinks";
 /// Lines of the log that may wait for standard error.
 const LOG_LINES: usize = 1024;
+/// The value of `--webhook` while the URL is in [`URL_VARIABLE`].
+const HIDDEN_URL: &str = "(hidden)";
+const URL_VARIABLE: &str = "TOMBOLO_HIDDEN_WEBHOOK";
 
 /// Delivers the changes and conflicts of a namespace to Kafka or a webhook
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -63,6 +68,9 @@ pub struct RunSink {
     /// Serve Prometheus metrics at this IP address and port
     #[arg(long, value_name = "ADDRESS")]
     metrics_listen: Option<SocketAddr>,
+    /// Further names by which Prometheus reaches that address, besides the name of this machine
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', requires = "metrics_listen")]
+    metrics_hosts: Vec<String>,
 
     /// Brokers, as host:port; repeat or separate by commas
     #[arg(
@@ -114,7 +122,7 @@ pub struct RunSink {
     )]
     sasl_password_file: Option<PathBuf>,
 
-    /// Post batches of events to this URL; a URL with a secret belongs in a file, which is named as @FILE
+    /// Post batches of events to this URL; @FILE reads the URL from a file
     #[arg(long, value_name = "URL", group = "receiver", help_heading = "Webhook")]
     webhook: Option<String>,
     /// A file with further headers, one `Name: value` in each line
@@ -219,6 +227,28 @@ pub struct SinkStatus {
 }
 
 impl SinkCommand {
+    /// Any part of a webhook's URL may be secret, and every user can read a command line. So this replaces the
+    /// process by one that has the URL in its environment, which only its owner can read.
+    ///
+    /// # Errors
+    /// If the program cannot be executed again.
+    pub fn hide_webhook(&self) -> std::io::Result<()> {
+        let Self::Run(args) = self else { return Ok(()) };
+        let is_shown = |url: &&str| !url.starts_with('@') && *url != HIDDEN_URL;
+        let Some(url) = args.webhook.as_deref().filter(is_shown) else { return Ok(()) };
+        let mut words = Vec::from_iter(std::env::args_os());
+        let joined = OsString::from(format!("--webhook={url}"));
+        for index in 1..words.len() {
+            if words[index] == joined {
+                words[index] = format!("--webhook={HIDDEN_URL}").into();
+            } else if words[index - 1] == "--webhook" && words[index] == url {
+                words[index] = HIDDEN_URL.into();
+            }
+        }
+        let mut command = std::process::Command::new(std::env::current_exe()?);
+        Err(command.arg0(&words[0]).args(&words[1..]).env(URL_VARIABLE, url).exec())
+    }
+
     pub(crate) fn connection(&self) -> &Connection {
         match self {
             Self::Run(args) => &args.connection,
@@ -255,13 +285,14 @@ async fn run(args: &RunSink, io: &mut Io) -> Result<Exit, Failure> {
         process: crate::lock::holder(),
     };
     let (log, mut lines) = tokio::sync::mpsc::channel(LOG_LINES);
-    let sink = Sink::new(options, args.receiver()?, log)?;
+    let sink = Sink::new(options, args.receiver(io)?, log)?;
     let mut metrics = None;
     if let Some(address) = args.metrics_listen {
         let listener = (TcpListener::bind(address).await)
             .map_err(|error| Failure::Other(format!("--metrics-listen {address}: {error}")))?;
         print_log(&format!("serving http://{}/metrics", listener.local_addr()?), io);
-        metrics = Some(listener);
+        let hosts = args.metrics_hosts.iter().cloned().chain(crate::lock::host_name()).collect();
+        metrics = Some(MetricsPort { listener, hosts });
     }
     let interrupt = std::mem::replace(&mut io.interrupt, Box::pin(std::future::pending()));
     // In a task of its own, so that a blocked standard error does not stop the delivery.
@@ -288,12 +319,12 @@ fn print_log(line: &str, io: &mut Io) {
 }
 
 impl RunSink {
-    fn receiver(&self) -> Result<Receiver, Error> {
+    fn receiver(&self, io: &Io) -> Result<Receiver, Error> {
         let identity = self.receiver_cert.clone().zip(self.receiver_key.clone());
         let tls = TlsOptions { ca: self.receiver_ca.clone(), identity };
         if let Some(url) = &self.webhook {
             return Receiver::webhook(&WebhookOptions {
-                url: url.clone(),
+                url: io.env(URL_VARIABLE).filter(|_| url == HIDDEN_URL).unwrap_or(url).to_owned(),
                 headers_file: self.webhook_headers_file.clone(),
                 secret_files: self.webhook_secret_file.clone(),
                 format: match self.webhook_format {
@@ -390,8 +421,8 @@ async fn status(args: &SinkStatus, io: &mut Io) -> Result<Exit, Failure> {
             )?;
             for sink in &sinks {
                 for warning in &sink.report.warnings {
-                    let line = format!("warning: sink {}: {warning}", sink.name);
-                    writeln!(io.err, "{}", printable(&line))?;
+                    let text = format!("sink {}: {warning}", sink.name);
+                    writeln!(io.err, "{}", Warning::Finding.of(text))?;
                 }
             }
         }

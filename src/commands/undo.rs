@@ -15,7 +15,7 @@ use tombolo_archive::{
 use tombolo_backup::{Identities, PlanState};
 use tombolo_client::Client;
 use tombolo_health::show::counted;
-use tombolo_text::printable;
+use tombolo_text::{Warning, printable};
 
 use crate::backup::open_target;
 use crate::connection::{Connection, DEFAULT_NAMESPACE};
@@ -261,13 +261,12 @@ impl Undo {
         }
         io.out.flush()?;
         if let Some(warning) = warning {
-            writeln!(io.err, "warning: the preview may lack writes: {}", printable(&warning))?;
+            let text = format!("the preview may lack writes: {warning}");
+            writeln!(io.err, "{}", Warning::Finding.of(text))?;
         }
         if !plan.filter.misdated.is_empty() {
-            writeln!(
-                io.err,
-                "warning: a clock was set back, so some writes have times before the backup; they count from when they were archived, so check the selection"
-            )?;
+            let text = "a clock was set back, so some writes have times before the backup; they count from when they were archived, so check the selection";
+            writeln!(io.err, "{}", Warning::Finding.of(text))?;
         }
         let (name, since) = (printable(&plan.namespace), show(plan.filter.since));
         let (writes, repaired) = (counted(writes, "write"), counted(findings.keys, "key"));

@@ -13,7 +13,7 @@ use tombolo_testing::markdown::{Page, read, root};
 const EXEMPT: [&str; 2] = [":!tests/released/*/*", ":!tests/docs"];
 
 /// The files that git lists, separated by NUL, unless they are deleted in the work tree.
-fn git_files(arguments: &[&str]) -> Vec<String> {
+pub(crate) fn git_files(arguments: &[&str]) -> Vec<String> {
     let mut git = Command::new("git");
     let output = git.current_dir(root()).args(arguments).args(EXEMPT).output().expect("git runs");
     assert!(output.status.success(), "git: {}", String::from_utf8_lossy(&output.stderr));

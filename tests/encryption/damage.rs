@@ -55,8 +55,9 @@ async fn damaged_tables_and_blob_files_are_restored_from_other_nodes() {
     written.check(&client).await;
     node.process.end_with(Signal::TERM).await.succeeds();
     let own =
-        tombolo("dump --data-dir").arg(&node.data_dir).arg("--key-file").arg(node.key_file().0);
-    assert_eq!(own.await.succeeds(), others[0].command("dump").await.succeeds());
+        || tombolo("dump --data-dir").arg(&node.data_dir).arg("--key-file").arg(node.key_file().0);
+    own().spawn().end().await.fails(4, "the data directory is encrypted");
+    assert_eq!(own().await.succeeds(), others[0].command("dump").await.succeeds());
 }
 
 #[tokio::test]

@@ -4,8 +4,9 @@ use tempfile::TempDir;
 use tombolo::{assignment, config::Config};
 use tombolo_proto::v1 as pb;
 use tombolo_testing::{
-    Cluster, US_AND_EU, at_level, encrypted, free_address, in_time, put_request, wait_for_keys,
-    wait_for_membership, wait_until, wait_until_paused,
+    Cluster, Invocation, US_AND_EU, at_level, encrypted, free_address, in_time,
+    markdown::read,
+    program, put_request, wait_for_keys, wait_for_membership, wait_until, wait_until_paused,
     world::{SHARDS, World, held_by, marker, reason, with_home},
 };
 
@@ -204,27 +205,38 @@ async fn a_holder_that_is_rebuilt_without_a_key_waits_for_another_policy() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_is_restored_only_with_encryption() {
     let (source, secret) = (World::start_with(&[("us", 1)], encrypted).await, marker());
-    source.create("orders", pb::Rule::Lww, encrypted_in(&["us"])).await;
-    source.client("us").namespace("orders").put(secret.clone(), "kept").await.unwrap();
     let place = TempDir::new().unwrap();
     let run = |cluster: &Cluster, line: &str| cluster.command("us", line).arg(place.path());
+    run(&source.cluster, "backup follow").await.fails(4, "add --accept exposure");
+    source.create("orders", pb::Rule::Lww, encrypted_in(&["us"])).await;
+    source.client("us").namespace("orders").put(secret.clone(), "kept").await.unwrap();
     run(&source.cluster, "backup create").await.fails(4, "add --accept exposure");
+    // Neither job of the package repeats that.
+    let script = read("packaging/daily-backup");
+    let script = script.replace("/usr/bin/tombolo", program().to_str().unwrap());
+    let daily = Invocation::of("sh").args(["-c", &script, "daily-backup"]).arg(place.path());
+    let daily =
+        daily.at(&source.cluster.addresses("us")[0]).env("TOMBOLO_BACKUP_RETRY_SECONDS", "0");
+    assert!(!daily.await.fails(4, "add --accept exposure").contains("attempt 1 of"));
+    assert!(read("packaging/tombolo-backup-follow.service").contains("PreventExitStatus=2 4\n"));
     let dump = |line: &str| source.cluster.command("us", line).dir(place.path());
     for line in ["dump orders.jsonl -n orders", "dump orders.jsonl -n orders --consistency local"] {
-        dump(line).await.fails(4, "`orders` requires encryption");
+        dump(line).await.fails(4, "region us is encrypted");
+    }
+    // `spawn` redirects standard output to a file.
+    for line in ["dump -n orders", "dump /dev/stdout -n orders", "dump other.jsonl"] {
+        let refused = dump(line).spawn().end().await;
+        refused.fails(4, "add --accept exposure");
+        assert_eq!(refused.out, "");
     }
     assert_eq!(place.path().read_dir().unwrap().count(), 0);
-    for line in
-        ["dump -n orders", "dump other.jsonl", "dump orders.jsonl -n orders --accept exposure"]
-    {
-        dump(line).await.succeeds();
+    dump("dump orders.jsonl -n orders --accept exposure").await.succeeds();
+    for line in ["dump -n orders", "dump /dev/stdout -n orders"] {
+        assert!(dump(line).await.succeeds().contains(&secret), "a pipe needs no consent");
     }
-    let warnings =
-        run(&source.cluster, "backup create -n orders --accept exposure").await.reports();
-    assert!(
-        warnings.contains("is not encrypted") && warnings.contains("all namespaces"),
-        "{warnings}"
-    );
+    run(&source.cluster, "backup create -n orders").await.fails(2, "all namespaces");
+    let warnings = run(&source.cluster, "backup create --accept exposure").await.reports();
+    assert!(warnings.contains("is not encrypted"), "{warnings}");
     let copy = run(&source.cluster, "backup restore -n orders --as default --rehome");
     copy.await.refuses("`orders` required encryption, but `default` does not");
     source.stop().await;

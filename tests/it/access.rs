@@ -232,7 +232,9 @@ async fn tokens_end_when_they_expire_or_are_revoked_or_their_owner_is_disabled()
     assert_eq!(refusal(app.namespace("default").get("k").await), UNKNOWN);
 
     // This ends its tokens only.
-    let admin = boss.admin().update_user(disable("admin")).await.unwrap();
+    assert_eq!(refusal(boss.admin().update_user(disable("admin")).await), "HARM_NOT_ACCEPTED");
+    let accepted = proto::UpdateUserRequest { accept_exposure: true, ..disable("admin") };
+    let admin = boss.admin().update_user(accepted).await.unwrap();
     assert!(admin.disabled && admin.configured_admin);
     cluster.stop().await;
 }

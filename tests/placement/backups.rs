@@ -29,6 +29,7 @@ pub(crate) async fn create_backup(node: &TestNode, place: &Path, log: &Path) -> 
         err: Box::new(File::create(log).unwrap()),
         input: Box::new(std::io::empty()),
         out_is_tty: false,
+        out_is_file: false,
         err_is_tty: false,
         input_is_tty: false,
         env: [].into(),

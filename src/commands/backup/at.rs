@@ -5,7 +5,7 @@ use std::{io::Write, path::Path, time::SystemTime};
 use tombolo_archive::{Archive, Rebuilt, RestoreAt, millis, rebuild, show};
 use tombolo_backup::{Backup, Identities, Target};
 use tombolo_client::Client;
-use tombolo_text::printable;
+use tombolo_text::{Warning, printable};
 
 use crate::connection::Connection;
 use crate::exit::Failure;
@@ -71,7 +71,7 @@ impl At<'_> {
             let text = format!(
                 "a commit in `{namespace}` has lost its other parts with a region; restored as it is: {restored}"
             );
-            writeln!(io.err, "warning: {}", printable(&text))?;
+            writeln!(io.err, "{}", Warning::KnownLoss.of(text))?;
         }
         Ok(rebuilt)
     }

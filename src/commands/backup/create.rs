@@ -5,7 +5,7 @@ use std::{io::Write, time::SystemTime};
 use tombolo_backup::{Backup, Begin, Instance, Recipients, Summary, Target, delete_old};
 use tombolo_client::{Client, proto::GetClusterResponse};
 use tombolo_core::split::ShardMap;
-use tombolo_text::printable;
+use tombolo_text::{Warning, printable};
 
 use super::{
     cut::store_at_one_cut, export::store_shards, map_of_region, policies, protection, status,
@@ -97,11 +97,9 @@ impl Create<'_> {
         let is_partial =
             !self.from_survivors && has_part_of_deleted(client, &backup, &summary).await?;
         if is_partial {
-            writeln!(
-                io.err,
-                "warning: the backup may have only some keys of a namespace that was deleted meanwhile; \
-                 `tombolo backup verify` names it"
-            )?;
+            let text = "the backup may have only some keys of a namespace that was deleted meanwhile; \
+                        `tombolo backup verify` names it";
+            writeln!(io.err, "{}", Warning::Failing.of(text))?;
         }
         let name = backup.name().to_owned();
         let lack = (is_partial || policies::is_incomplete(&summary))

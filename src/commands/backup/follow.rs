@@ -12,6 +12,7 @@ use tombolo_archive::{Archive, Error, Follower, Round, check_encryption, instant
 use tombolo_backup::{Begin, Chain, Plans, Recipients, Target, delete_backup, delete_old};
 use tombolo_client::Client;
 use tombolo_core::split::ShardMap;
+use tombolo_text::Warning;
 
 use super::{
     create::{Create, ask_region, begin_of},
@@ -56,7 +57,6 @@ struct Told {
 /// Repeating would not help.
 fn is_final(failure: &Failure) -> bool {
     matches!(failure.exit(), Exit::Usage | Exit::Denied)
-        || matches!(failure, Failure::Remote(error) if error.reason() == Some("UPGRADE_NEEDED"))
 }
 
 impl Follow<'_> {
@@ -105,7 +105,7 @@ impl Follow<'_> {
                     Err(failure) => (Some(failure.to_string()), false),
                 };
             match (&told.problem, &problem) {
-                (None, Some(problem)) => target.note(&format!("warning: {problem}")),
+                (None, Some(problem)) => target.note(&Warning::Retry.of(problem)),
                 (Some(_), None) => target.note("all changes are archived again"),
                 _ => {}
             }
@@ -133,10 +133,9 @@ impl Follow<'_> {
             || bytes.max(CHAIN_BYTES_MIN) < follower.bytes;
         let is_deleted = !follower.chain.still_exists().await?;
         if is_deleted {
-            target.note(&format!(
-                "warning: {} or its backup was deleted; beginning again",
-                follower.chain.name()
-            ));
+            let text =
+                format!("{} or its backup was deleted; beginning again", follower.chain.name());
+            target.note(&Warning::Retry.of(text));
         }
         if is_deleted
             || (name == follower.chain.name() && is_due)
@@ -145,7 +144,8 @@ impl Follow<'_> {
             follower.roll(self.region().await?.0).await?;
         }
         let Some(round) = follower.round(self.client).await.map_err(usage_if_refused)? else {
-            target.note("warning: another follower has written the next segment; run only one for each region and place");
+            let text = "another follower has written the next segment; run only one for each region and place";
+            target.note(&Warning::Retry.of(text));
             (*slot, *resumes) = (None, true);
             return Ok(None);
         };
@@ -155,7 +155,7 @@ impl Follow<'_> {
                 "the continuous backup has a gap after {}, and begins again: {gap}",
                 show(round.restorable_ms)
             );
-            target.note(&format!("warning: {text}"));
+            target.note(&Warning::KnownLoss.of(&text));
             status::report_to(
                 target,
                 self.client,
@@ -235,10 +235,10 @@ impl Follow<'_> {
                 }
                 Err(failure) if is_final(&failure) => return failure,
                 Err(failure) => {
-                    target.note(&format!(
-                        "warning: the backup has failed, and is repeated in {} s: {failure}",
+                    target.note(&Warning::Retry.of(format!(
+                        "the backup has failed, and is repeated in {} s: {failure}",
                         pause.as_secs()
-                    ));
+                    )));
                     sleep(pause).await;
                     pause = RETRY_PAUSE_MAX.min(pause * 2);
                 }
@@ -279,7 +279,8 @@ impl Follow<'_> {
             Ok::<_, Error>(delete_old(target, &created, usize::MAX, target.now()).await?)
         };
         if let Err(error) = pruned.await {
-            target.note(&format!("warning: old backups were not deleted: {error}"));
+            target
+                .note(&Warning::Housekeeping.of(format!("old backups were not deleted: {error}")));
         }
         Ok(summary.bytes)
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, io::Write};
 use indicatif::DecimalBytes;
 use tombolo_archive::{Archive, Period, show};
 use tombolo_backup::{Listing, Summary, Target, complete_backups};
-use tombolo_text::printable;
+use tombolo_text::Warning;
 
 use crate::exit::Failure;
 use crate::io::Io;
@@ -28,16 +28,12 @@ pub(super) async fn list(target: &Target, format: Format, io: &mut Io) -> Result
                 show(*until),
                 show(*from)
             );
-            writeln!(io.err, "warning: {}", printable(&gap))?;
+            writeln!(io.err, "{}", Warning::Finding.of(gap))?;
         }
         *until = period.until(&[]).max(*until);
         if let Some(damage) = damage {
-            writeln!(
-                io.err,
-                "warning: later changes after {} cannot be used: {}",
-                period.backup,
-                printable(damage)
-            )?;
+            let text = format!("later changes after {} cannot be used: {damage}", period.backup);
+            writeln!(io.err, "{}", Warning::Finding.of(text))?;
         }
     }
     let last = unreadable.pop();

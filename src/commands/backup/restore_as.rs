@@ -14,6 +14,7 @@ use tombolo_backup::{Backup, Contents, Restored, ShardIndex, Summary, Values, sh
 use tombolo_client::{BulkWriter, Client, Code, FailedWrite, Keyspace, Operations, proto as v1};
 use tombolo_core::{Rule, erasure::ErasureSet};
 use tombolo_health::show::counted;
+use tombolo_text::Warning;
 
 use self::target::TargetNamespace;
 use super::{policies::missing_text, shard_of, verdict};
@@ -145,10 +146,8 @@ async fn erasures_of(
     for name in by_id.as_deref().into_iter().chain([options.name, options.new]) {
         match client.admin().erasures(name).await {
             Err(error) if error.code() == Code::PermissionDenied => {
-                writeln!(
-                    io.err,
-                    "warning: without the grant `operate`, the restore cannot leave out erased keys"
-                )?;
+                let text = "without the grant `operate`, the restore cannot leave out erased keys";
+                writeln!(io.err, "{}", Warning::KnownLoss.of(text))?;
                 break;
             }
             Err(error) if error.code() == Code::NotFound => {}
@@ -245,11 +244,11 @@ impl<'a> NamespaceWriter<'a> {
         if let Some((newest, expires_at)) =
             values.pop_if(|_| self.rule != Rule::Siblings || !self.may_read)
         {
-            writeln!(
-                self.io.err,
-                "warning: {place}: of its {count} concurrent values, the restore keeps only the newest; \
+            let text = format!(
+                "{place}: of its {count} concurrent values, the restore keeps only the newest; \
                  the others need the rule siblings, and the grant to read"
-            )?;
+            );
+            writeln!(self.io.err, "{}", Warning::Accepted.of(text))?;
             return self.put(key, newest, expires_at).await;
         }
         self.sent += 1;

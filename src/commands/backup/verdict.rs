@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use tombolo_backup::{Contents, StoredNamespace, Summary};
-use tombolo_text::printable;
+use tombolo_text::{Warning, printable};
 
 use super::policies::missing_text;
 use crate::consent::{Consequence, Harm};
@@ -16,7 +16,7 @@ const FROM_SURVIVORS: &str = "this backup was read without a majority, and may l
 /// Names the namespaces that the region did not have, and the writes that the backup may lack.
 pub(super) fn note_missing(summary: &Summary, io: &mut Io) -> Result<(), Failure> {
     if summary.from_survivors {
-        writeln!(io.err, "warning: {FROM_SURVIVORS}")?;
+        writeln!(io.err, "{}", Warning::Accepted.of(FROM_SURVIVORS))?;
     }
     note_missing_namespaces(summary, io)?;
     note_partial_commits(summary, io)
@@ -24,7 +24,7 @@ pub(super) fn note_missing(summary: &Summary, io: &mut Io) -> Result<(), Failure
 
 pub(super) fn note_missing_namespaces(summary: &Summary, io: &mut Io) -> Result<(), Failure> {
     for text in summary.policies.keys().filter_map(|name| missing_text(summary, name)) {
-        writeln!(io.err, "warning: {text}")?;
+        writeln!(io.err, "{}", Warning::Finding.of(text))?;
     }
     Ok(())
 }
@@ -36,12 +36,12 @@ pub(super) fn lost_writes(summary: &Summary) -> Option<Consequence> {
 
 pub(super) fn note_partial_commits(summary: &Summary, io: &mut Io) -> Result<(), Failure> {
     for origin in &summary.partial_commits_of {
-        let (origin, region) = (printable(origin), printable(&summary.region));
-        writeln!(
-            io.err,
-            "warning: this backup may have only parts of commits that region {origin} executed over several \
-             shards: region {region} could not confirm that all parts had arrived"
-        )?;
+        let text = format!(
+            "this backup may have only parts of commits that region {origin} executed over several \
+             shards: region {} could not confirm that all parts had arrived",
+            summary.region
+        );
+        writeln!(io.err, "{}", Warning::KnownLoss.of(text))?;
     }
     Ok(())
 }
@@ -49,7 +49,7 @@ pub(super) fn note_partial_commits(summary: &Summary, io: &mut Io) -> Result<(),
 /// Names the namespaces that were deleted while the backup was made.
 pub(super) fn note_deleted(contents: &Contents, io: &mut Io) -> Result<(), Failure> {
     for namespace in contents.deleted() {
-        writeln!(io.err, "warning: {}", deleted_text(contents, namespace))?;
+        writeln!(io.err, "{}", Warning::Finding.of(deleted_text(contents, namespace)))?;
     }
     Ok(())
 }

@@ -47,6 +47,13 @@ pub(super) async fn verify(
             tombolo_archive::show(until)
         )?;
     }
+    if target.has_damaged_chain() {
+        writeln!(
+            io.err,
+            "{name} can be restored, but the continuous backup that is named above cannot"
+        )?;
+        return Ok(Exit::Other);
+    }
     let source = if summary.from_survivors { "the surviving replicas" } else { "the region" };
     writeln!(io.err, "{name} can be restored, and equals {source} at that time")?;
     match region {

@@ -299,15 +299,16 @@ async fn user(command: &UserCommand, io: &mut Io) -> Result<Exit, Failure> {
             (v1::UpdateUserRequest { remove_roles: roles.clone(), ..update(name) }, connection)
         }
         UserCommand::Disable { name, consent, connection } => {
-            let users = connection.admin(io).await?.list_users().await?;
-            if users.iter().any(|user| user.name == *name && user.configured_admin) {
-                let text = format!(
-                    "this stops only the tokens of `{name}`, whose certificate can do everything until you remove \
-                     the name from `access.admins` in the configuration of all nodes"
-                );
-                consent.check(&[Harm::Exposure.of(text)], "disabled", io)?;
-            }
-            (v1::UpdateUserRequest { disabled: Some(true), ..update(name) }, connection)
+            let admin = connection.admin(io).await?;
+            let disable = |accept_exposure| {
+                admin.update_user(v1::UpdateUserRequest {
+                    disabled: Some(true),
+                    accept_exposure,
+                    ..update(name)
+                })
+            };
+            let user = consent.call(Harm::Exposure, "disabled", io, disable).await?;
+            return print_users(&[user], connection.format(io), &mut io.out);
         }
         UserCommand::Enable { name, connection } => {
             (v1::UpdateUserRequest { disabled: Some(false), ..update(name) }, connection)

@@ -20,6 +20,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::SystemTime;
 use tombolo_merge::{Call, FUEL_MAX, Function, Input, MODULE_BYTES_MAX, Output};
+use tombolo_text::Warning;
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum MergeCommand {
@@ -254,18 +255,18 @@ fn summarize(tried: &[Tried], err: &mut dyn Write) -> std::io::Result<()> {
     let (all, failed) = (tried.len(), count(|it| it.call.result.is_err()));
     writeln!(err, "{all} tried, {failed} failed; at most {fuel} of {FUEL_MAX} units of fuel")?;
     if let ordered @ 1.. = count(|it| it.depends_on_order) {
-        writeln!(
-            err,
-            "warning: in {ordered} of {all}, the result depends on the order of the values, and so on \
+        let text = format!(
+            "in {ordered} of {all}, the result depends on the order of the values, and so on \
              the regions' clocks"
-        )?;
+        );
+        writeln!(err, "{}", Warning::Finding.of(text))?;
     }
     if let changed @ 1.. = count(|it| !it.is_idempotent) {
-        writeln!(
-            err,
-            "warning: in {changed} of {all}, the function is not idempotent: its result changes when it \
+        let text = format!(
+            "in {changed} of {all}, the function is not idempotent: its result changes when it \
              is merged again, as after two regions have settled one conflict"
-        )?;
+        );
+        writeln!(err, "{}", Warning::Finding.of(text))?;
     }
     Ok(())
 }

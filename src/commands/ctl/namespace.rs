@@ -21,6 +21,7 @@ use std::{io::Write as _, path::PathBuf};
 
 use clap::Subcommand;
 use tombolo_client::proto as v1;
+use tombolo_text::Warning;
 
 pub(super) use self::change::print_warnings;
 use self::change::{Change, Changer, Consent};
@@ -289,11 +290,9 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
                 writeln!(io.err, "note: there are more late writes; raise --limit")?;
             }
             if writes.iter().any(|write| write.effect() == v1::LateWriteEffect::Dropped) {
-                writeln!(
-                    io.err,
-                    "warning: if a dropped write belongs to a commit, the commit's other writes may have \
-                     taken effect without it; check their keys"
-                )?;
+                let text = "if a dropped write belongs to a commit, the commit's other writes may have \
+                            taken effect without it; check their keys";
+                writeln!(io.err, "{}", Warning::Finding.of(text))?;
             }
             if missing > 0 {
                 let noun = if missing == 1 { "write" } else { "writes" };

@@ -9,7 +9,7 @@ use serde::Serialize;
 use tombolo_client::{Admin, Client, Dot, proto as v1};
 use tombolo_core::level;
 use tombolo_health::show::{counted, show_state};
-use tombolo_text::printable;
+use tombolo_text::{Warning, printable};
 
 use super::confirm::confirm_named;
 use super::safety::{
@@ -394,7 +394,7 @@ fn explain_fence(name: &str, reply: &v1::FenceRegionResponse, io: &mut Io) -> st
     });
     held.chain(written)
         .chain(kept)
-        .try_for_each(|text| writeln!(io.err, "warning: {}", printable(&text)))?;
+        .try_for_each(|text| writeln!(io.err, "{}", Warning::Accepted.of(text)))?;
     // Earlier levels have no commits over several shards.
     if reply.region.as_ref().is_some_and(|it| level::of_region(level::COMMITS) <= it.level) {
         let name = printable(name);

@@ -10,7 +10,7 @@ use clap::Subcommand;
 use serde::Serialize;
 use tombolo_client::{Admin, proto as v1};
 use tombolo_core::split::SplitDecision;
-use tombolo_text::printable;
+use tombolo_text::{Warning, printable};
 
 pub(super) use self::show::counts;
 use super::{confirm::confirm, waiting::Waiting};
@@ -215,10 +215,10 @@ async fn check_capacity(
     let nodes = u32::try_from(placement.nodes.len()).unwrap_or(u32::MAX).max(1);
     let share = count * placement.replicas.min(nodes) / nodes;
     if REPLICAS_PER_NODE_MAX < share {
-        writeln!(
-            io.err,
-            "warning: each node would have {share} replicas; more than {REPLICAS_PER_NODE_MAX} keep a node busy while it is idle, so add nodes first"
-        )?;
+        let text = format!(
+            "each node would have {share} replicas; more than {REPLICAS_PER_NODE_MAX} keep a node busy while it is idle, so add nodes first"
+        );
+        writeln!(io.err, "{}", Warning::Advice.of(text))?;
     }
     Ok(())
 }

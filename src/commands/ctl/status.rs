@@ -17,7 +17,7 @@ use tombolo_health::{
     Facts, PlacementFacts, forget_lost_leaders, is_encrypted, is_warning, lacks_leader,
     show::show_offset,
 };
-use tombolo_text::printable;
+use tombolo_text::{Warning, printable};
 
 #[derive(Default)]
 pub(crate) struct Status {
@@ -230,7 +230,7 @@ impl Status {
             writeln!(out)?;
             warnings
                 .iter()
-                .try_for_each(|warning| writeln!(out, "warning: {}", printable(warning)))?;
+                .try_for_each(|warning| writeln!(out, "{}", Warning::Finding.of(warning)))?;
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use crate::stored::{Remark, StoredRecord};
 use bytes::Bytes;
 use std::io::Write;
 use tombolo_core::element::Kind;
-use tombolo_text::printable;
+use tombolo_text::{Warning, printable};
 
 pub(super) struct Losses {
     format: LineFormat,
@@ -59,7 +59,8 @@ impl Losses {
         if is_second_type {
             if self.last_left_out != element {
                 let (place, kind) = (place_of(&record), kind.name());
-                writeln!(err, "warning: {place} has several types; the {kind} is left out")?;
+                let text = format!("{place} has several types; the {kind} is left out");
+                writeln!(err, "{}", Warning::Failing.of(text))?;
                 self.last_left_out = element;
                 self.is_inexact = true;
             }
@@ -73,7 +74,7 @@ impl Losses {
                     "may be a maximum or minimum, which the server is too old to tell; wrote a register"
                 }
             };
-            writeln!(err, "warning: {} {problem}", place_of(&record))?;
+            writeln!(err, "{}", Warning::Failing.of(format!("{} {problem}", place_of(&record))))?;
             self.is_inexact = true;
         }
         Ok(Some(record))

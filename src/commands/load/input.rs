@@ -78,6 +78,8 @@ pub(super) struct Reader {
     pub(super) rule: Option<Rule>,
     /// Whether a check collects the elements of sets and maps.
     pub(super) collects_elements: bool,
+    /// The error that keeps the load from comparing sets and maps, if it has to.
+    pub(super) no_comparison: Option<String>,
     /// The leading records to skip.
     pub(super) loaded: SavedProgress,
 }
@@ -233,6 +235,12 @@ impl Sender<'_> {
 
     fn change_of(&mut self, line: u64, record: Record) -> Result<Change, Stop> {
         let kind = kind_of(&record, self.reader.rule)?;
+        if let Some(error) = &self.reader.no_comparison
+            && (kind == Some(Kind::Set) || !record.field.is_empty())
+        {
+            let problem = "cannot look for elements that the input lacks; --merge keeps them";
+            return Err(format!("{error}, so the load {problem}").into());
+        }
         if kind != Some(Kind::Set)
             && let Some(first) = self.repeats.as_mut().and_then(|keys| keys.add(line, &record))
         {

@@ -140,6 +140,7 @@ impl Line {
             err: Box::new(err.clone()),
             input: Box::new(std::io::Cursor::new(self.input)),
             out_is_tty: self.tty,
+            out_is_file: false,
             err_is_tty: false,
             input_is_tty: false,
             env: self.env.into_iter().collect(),

@@ -336,7 +336,17 @@ impl AccessService for AccessApi {
         request: Request<pb::UpdateUserRequest>,
     ) -> Result<Response<pb::UpdateUserResponse>, Status> {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
-        let pb::UpdateUserRequest { name, add_roles, remove_roles, disabled } = message;
+        let pb::UpdateUserRequest { name, add_roles, remove_roles, disabled, .. } = message;
+        if *disabled == Some(true)
+            && !message.accept_exposure
+            && self.gateway.access().is_admin(name)
+        {
+            let text = format!(
+                "this stops only the tokens of `{name}`, whose certificate can do everything until you remove \
+                 the name from `access.admins` in the configuration of all nodes"
+            );
+            return Err(crate::region::exclusion::unaccepted(text, "set `accept_exposure`"));
+        }
         let added: BTreeSet<String> = add_roles.iter().cloned().collect();
         let update = |present: Option<User>| {
             let mut user =

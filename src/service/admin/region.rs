@@ -9,7 +9,7 @@
 
 mod catalog;
 pub mod commits;
-mod exclusion;
+pub(crate) mod exclusion;
 pub mod leaders;
 pub(crate) mod link;
 mod membership;

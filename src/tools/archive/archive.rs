@@ -119,8 +119,8 @@ impl<'a> Archive<'a> {
             if begun < Some(chain.begun())
                 || (&source.cluster_id, &source.region) != (&summary.cluster_id, &summary.region)
             {
-                target.note(&format!(
-                    "warning: {} is damaged: it cannot follow backup {backup}",
+                target.note_damaged_chain(format!(
+                    "{} is damaged: it cannot follow backup {backup}",
                     chain.name()
                 ));
                 continue;

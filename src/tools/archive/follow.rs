@@ -55,7 +55,7 @@ impl<'a> Follower<'a> {
         {
             let extent = chain.extent().await?;
             if extent.has_gap {
-                target.note(&format!("warning: {} lacks segment {}", chain.name(), extent.end));
+                target.note_damaged_chain(format!("{} lacks segment {}", chain.name(), extent.end));
                 return Ok(None);
             }
             if extent.end == chain.first() {
@@ -84,7 +84,7 @@ impl<'a> Follower<'a> {
                     }))
                 }
                 Err(Error::Backup(error @ BackupError::Damaged { .. })) => {
-                    target.note(&format!("warning: {error}"));
+                    target.note_damaged_chain(error);
                     Ok(None)
                 }
                 Err(error) => Err(error),

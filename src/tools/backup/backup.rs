@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tombolo_core::{
     key_hash::SHARDS_MAX, lock::fencing, members::RESTORED_INCARNATION_MIN, split::ShardMap,
 };
+use tombolo_text::Warning;
 
 use crate::layout::{listed_ids, map_of_indexes, shard_map, shard_order};
 use crate::part::PART_BYTES_MAX;
@@ -251,7 +252,7 @@ impl<'a> Backup<'a> {
         };
         match checked.await {
             Err(error @ BackupError::Damaged { .. }) => {
-                self.target.note(&format!("warning: {error}; beginning a new backup"));
+                self.target.note(&Warning::Retry.of(format!("{error}; beginning a new backup")));
                 Ok(false)
             }
             result => result,

@@ -137,9 +137,7 @@ impl<'a> Chain<'a> {
                 Ok((head, base)) => {
                     chains.extend(head.map(|head| Self { target, name, head, base }))
                 }
-                Err(error @ BackupError::Damaged { .. }) => {
-                    target.note(&format!("warning: {error}"))
-                }
+                Err(error @ BackupError::Damaged { .. }) => target.note_damaged_chain(error),
                 Err(error) => return Err(error),
             }
         }

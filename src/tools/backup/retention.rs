@@ -4,6 +4,7 @@
 //! regions, of other clusters and of copies, and folders of other programs.
 
 use std::time::{Duration, SystemTime};
+use tombolo_text::Warning;
 
 use crate::backup::{BEGIN, INDEX, SUMMARY};
 use crate::{Backup, BackupError, Begin, Chain, StoreError, Summary, Target};
@@ -49,12 +50,11 @@ pub async fn delete_old(
     keep: usize,
     now: SystemTime,
 ) -> Result<Vec<String>, BackupError> {
+    let leave = |text: String| target.note(&Warning::Housekeeping.of(text));
     let Listing { complete, unreadable } = complete_backups(target).await?;
     let (mut old, mut foreign, mut incomplete) = (Vec::new(), Vec::new(), target.folders().await?);
     for (name, error) in unreadable {
-        target.note(&format!(
-            "warning: {name} cannot be read, and is neither counted nor deleted: {error}"
-        ));
+        leave(format!("{name} cannot be read, and is neither counted nor deleted: {error}"));
         incomplete.retain(|other| *other != name);
     }
     // A long partition must not cost the last backup with whole commits.
@@ -72,8 +72,8 @@ pub async fn delete_old(
         }
     }
     if !foreign.is_empty() {
-        target.note(&format!(
-            "warning: these backups are of a copy of the region, or from before its restore or recovery, so only \
+        leave(format!(
+            "these backups are of a copy of the region, or from before its restore or recovery, so only \
              `tombolo backup delete` deletes them: {}",
             foreign.join(", ")
         ));
@@ -92,9 +92,7 @@ pub async fn delete_old(
                 }
             }
             Ok(_) => {}
-            Err(error) => {
-                target.note(&format!("warning: {name} is incomplete, and cannot be read: {error}"))
-            }
+            Err(error) => leave(format!("{name} is incomplete, and cannot be read: {error}")),
         }
     }
     let mut deleted = Vec::new();
@@ -102,7 +100,7 @@ pub async fn delete_old(
         match delete_backup(target, &name).await {
             Ok(()) => deleted.push(name),
             Err(error @ BackupError::Store { source: StoreError::Denied(_), .. }) => {
-                target.note(&format!("warning: {name} could not be deleted: {error}"));
+                leave(format!("{name} could not be deleted: {error}"));
             }
             Err(error) => return Err(error),
         }

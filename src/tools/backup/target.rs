@@ -1,8 +1,13 @@
 //! The directory or object storage that holds backups.
 
-use std::time::{Instant, SystemTime};
+use std::{
+    fmt::Display,
+    sync::atomic::{AtomicBool, Ordering},
+    time::{Instant, SystemTime},
+};
 
 use bytes::Bytes;
+use tombolo_text::Warning;
 
 use crate::{
     BackupError,
@@ -23,6 +28,7 @@ pub struct Target {
     notes: Notes,
     /// A reading of the region's clock, and when it arrived.
     clock: Option<(SystemTime, Instant)>,
+    has_damaged_chain: AtomicBool,
 }
 
 impl Target {
@@ -44,14 +50,26 @@ impl Target {
             Place::Directory(path) => Box::new(Directory::new(path, notes.clone())),
             Place::Bucket(url) => Box::new(Bucket::open(&url, std::env::vars_os(), notes.clone())?),
         };
-        Ok(Self { store, place: place.to_owned(), notes, clock: None })
+        Ok(Self {
+            store,
+            place: place.to_owned(),
+            notes,
+            clock: None,
+            has_damaged_chain: false.into(),
+        })
     }
 
     /// A place in memory, for tests.
     #[cfg(test)]
     pub(crate) fn in_memory() -> Self {
         let store = Box::new(crate::memory::Memory::default());
-        Self { store, place: "memory".to_owned(), notes: Notes::default(), clock: None }
+        Self {
+            store,
+            place: "memory".to_owned(),
+            notes: Notes::default(),
+            clock: None,
+            has_damaged_chain: false.into(),
+        }
     }
 
     /// Dates new backups by the region's clock, which shows `now`. The clock of this machine may be wrong.
@@ -76,6 +94,17 @@ impl Target {
     /// Tells the user something while the command continues.
     pub fn note(&self, note: &str) {
         self.notes.add(note);
+    }
+
+    /// Says that a chain is passed over. A command that needs the chain fails for lack of it.
+    pub fn note_damaged_chain(&self, problem: impl Display) {
+        self.has_damaged_chain.store(true, Ordering::Relaxed);
+        self.note(&Warning::Finding.of(problem));
+    }
+
+    /// Whether [`Self::note_damaged_chain`] was called.
+    pub fn has_damaged_chain(&self) -> bool {
+        self.has_damaged_chain.load(Ordering::Relaxed)
     }
 
     /// Writes an object.

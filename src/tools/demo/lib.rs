@@ -50,6 +50,7 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
+use tombolo_text::Warning;
 
 use crate::control::{Reply, Request};
 use crate::demo::{Demo, DemoConfig, READY_TIMEOUT, prepare_data_dir};
@@ -444,10 +445,10 @@ async fn run_ready(
     if args.base_port.is_none() && shape.base_port != FIRST_PORT {
         let port = shape.base_port;
         let warning = format!(
-            "warning: this demo begins at port {port}, not {FIRST_PORT}; without `-e 127.0.0.1:{port}`, \
+            "this demo begins at port {port}, not {FIRST_PORT}; without `-e 127.0.0.1:{port}`, \
              a command may reach another server"
         );
-        writeln!(std::io::stderr(), "{warning}").ok();
+        writeln!(std::io::stderr(), "{}", Warning::Advice.of(warning)).ok();
     }
     if let Some(path) = &args.ready_file {
         write_json(path, &running).with_context(|| path.display().to_string())?;

@@ -27,6 +27,7 @@ use tombolo_client::{
 };
 use tombolo_core::split::ShardTree;
 use tombolo_json::{base64, unbase64};
+use tombolo_text::Warning;
 
 use crate::{
     Error, Options, Result,
@@ -47,7 +48,7 @@ const ELEMENTS_MAX: u32 = 256;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the watch retries in one region.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
-const INEXACT: &str = "warning: `before` may differ from the row that the receiver has, so totals are \
+const INEXACT: &str = "`before` may differ from the row that the receiver has, so totals are \
     right only if it applies changes by key; Flink needs a PRIMARY KEY and \
     table.exec.source.cdc-events-duplicate";
 
@@ -169,7 +170,7 @@ impl Feed {
                 Box::pin(self.process(begun, &reasons)).await?;
             }
             if was_exact && !self.encoder.is_exact() {
-                self.monitor.log(INEXACT.to_owned());
+                self.monitor.log(Warning::KnownLoss.of(INEXACT));
             }
         }
         Ok(())
@@ -360,10 +361,10 @@ impl Feed {
         self.monitor
             .update(|it| before = std::mem::replace(&mut it.report.shards_waiting, waiting));
         if before < waiting {
-            self.monitor.log(format!(
-                "warning: {waiting} shards wait for writes that were delivered from another \
+            self.monitor.log(Warning::Retry.of(format!(
+                "{waiting} shards wait for writes that were delivered from another \
                  region, for a repair, or for a split; if that region is lost, fence it"
-            ));
+            )));
         }
         (self.part.is_idle, self.latest_ms) = (waiting == 0, now_ms());
     }

@@ -31,6 +31,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tombolo_backoff::Backoff;
 
+pub use monitor::MetricsPort;
 pub use receiver::{
     EVENT_TYPES, KafkaOptions, Receiver, Sasl, SaslMechanism, TlsOptions, WebhookFormat,
     WebhookOptions,

@@ -4,16 +4,28 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use axum::{
     Router,
-    http::{HeaderMap, header},
+    extract::Request,
+    http::{StatusCode, header},
     routing::get,
 };
 use parking_lot::Mutex;
 use tokio::{net::TcpListener, sync::mpsc};
 use tombolo_metrics::{Collector, DescriptorEncoder, Exposition, Format, render_one};
+use tombolo_net::sites::{check_host, check_origin};
 
 use crate::{now_ms, status::Report};
 
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
+const FOREIGN: &str = "pages of other sites may not read the metrics; use the sink's IP address, or add \
+                       the name to --metrics-hosts\n";
+
+/// Where a sink serves its metrics.
+#[derive(Debug)]
+pub struct MetricsPort {
+    pub listener: TcpListener,
+    /// The names that a request may have in `Host`, besides IP addresses and `localhost`.
+    pub hosts: Vec<String>,
+}
 
 /// Shared by the parts of one sink.
 #[derive(Clone, Debug)]
@@ -72,7 +84,7 @@ impl Monitor {
     pub(crate) fn warn(&self, warnings: Vec<String>) {
         let known = &mut self.progress.lock().report.warnings;
         for warning in warnings.iter().filter(|it| !known.contains(it)) {
-            self.log(format!("warning: {warning}"));
+            self.log(tombolo_text::Warning::KnownLoss.of(warning));
         }
         *known = warnings;
     }
@@ -109,13 +121,16 @@ impl Monitor {
     }
 
     /// Serves `/metrics`.
-    pub(crate) async fn serve(self, listener: TcpListener) {
+    pub(crate) async fn serve(self, MetricsPort { listener, hosts }: MetricsPort) {
         let monitor = self.clone();
-        let metrics = move |headers: HeaderMap| {
-            let accept = headers.get(header::ACCEPT).and_then(|it| it.to_str().ok());
+        let metrics = move |request: Request| {
+            if check_host(&request, &hosts).and(check_origin(&request, &hosts)).is_err() {
+                return std::future::ready(Err((StatusCode::FORBIDDEN, FOREIGN)));
+            }
+            let accept = request.headers().get(header::ACCEPT).and_then(|it| it.to_str().ok());
             let format = Format::accepted(accept.unwrap_or_default());
             let text = format.convert(render_one(monitor.clone()));
-            std::future::ready(([(header::CONTENT_TYPE, format.content_type())], text))
+            std::future::ready(Ok(([(header::CONTENT_TYPE, format.content_type())], text)))
         };
         if let Err(error) =
             axum::serve(listener, Router::new().route("/metrics", get(metrics))).await

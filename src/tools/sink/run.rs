@@ -7,7 +7,6 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures::{FutureExt, future::BoxFuture, future::Shared};
 use tokio::{
-    net::TcpListener,
     sync::mpsc,
     task::JoinSet,
     time::{Instant, sleep, timeout},
@@ -17,6 +16,7 @@ use tombolo_client::{
     proto::{GetClusterResponse, Rule},
 };
 use tombolo_core::split::ShardTree;
+use tombolo_text::Warning;
 
 use crate::{
     BACKOFF, Error, Options, Receiver, Result,
@@ -24,7 +24,7 @@ use crate::{
     feed::Feed,
     lease::{Lease, abandon},
     millis,
-    monitor::Monitor,
+    monitor::{MetricsPort, Monitor},
     namespaces,
     position::Owner,
     refusal,
@@ -78,7 +78,7 @@ impl Sink {
         let monitor = Monitor::new(&options.name, log);
         monitor.update(|it| it.report.receiver = receiver.to_string());
         if let Some(warning) = receiver.warning() {
-            monitor.log(format!("warning: {warning}"));
+            monitor.log(Warning::Advice.of(warning));
         }
         Ok(Self { options: Arc::new(options), owner, receiver, monitor, claimed: None })
     }
@@ -90,13 +90,13 @@ impl Sink {
     pub async fn run(
         mut self,
         config: ClientConfig,
-        metrics: Option<TcpListener>,
+        metrics: Option<MetricsPort>,
         stop: BoxFuture<'static, ()>,
     ) -> Result<()> {
         let mut tasks = JoinSet::new();
         tasks.spawn(self.monitor.clone().log_progress());
-        if let Some(listener) = metrics {
-            tasks.spawn(self.monitor.clone().serve(listener));
+        if let Some(port) = metrics {
+            tasks.spawn(self.monitor.clone().serve(port));
         }
         let (stop, regions) = (stop.shared(), one_for_each_region(config));
         let (mut backoff, mut has_connected, mut refusals) = (BACKOFF, false, 0);

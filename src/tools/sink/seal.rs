@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tombolo_client::Client;
 use tombolo_json::{base64, unbase64};
+use tombolo_text::Warning;
 
 use crate::{
     Error, Options, Result,
@@ -120,18 +121,19 @@ impl Sealer {
         let has_plain_keys = stored.has_plain_keys(state_namespace);
         self.has_plain_keys.fetch_or(has_plain_keys, Ordering::Relaxed);
         if has_plain_keys && !keys.is_empty() {
-            monitor.log(format!(
-                "warning: earlier positions in `{state_namespace}` have unencrypted keys of \
+            monitor.log(Warning::KnownLoss.of(format!(
+                "earlier positions in `{state_namespace}` have unencrypted keys of \
                  `{namespace}`; to erase them, copy the position to a new state namespace, and delete \
                  this one"
-            ));
+            )));
         }
         let Some(sealed) = stored.sealed else { return stored.position };
         sealed.open(&keys).unwrap_or_else(|| {
             monitor.log(
-                "warning: all shards get a new snapshot, because the holders that answer cannot open \
-                 the position of the interrupted one; the receiver may have missed deletions"
-                    .to_owned(),
+                Warning::KnownLoss.of(
+                    "all shards get a new snapshot, because the holders that answer cannot open \
+                 the position of the interrupted one; the receiver may have missed deletions",
+                ),
             );
             monitor.update(|it| it.resets += 1);
             let mut position = stored.position;

@@ -22,6 +22,7 @@ mod ping;
 mod preface;
 mod race;
 mod security;
+pub mod sites;
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -14,6 +14,7 @@ mod file;
 mod printable;
 mod secrets;
 mod value;
+mod warning;
 
 pub use encoding::{Decoder, decode};
 pub use file::{
@@ -22,3 +23,4 @@ pub use file::{
 pub use printable::{lookalike_hint, printable};
 pub use secrets::hide_secrets;
 pub use value::{DURATION_MAX, expand_home, parse_duration, parse_size, parse_time};
+pub use warning::Warning;

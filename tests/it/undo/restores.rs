@@ -175,6 +175,8 @@ async fn a_follower_that_is_killed_during_splits_leaves_no_gap_and_damage_is_ref
         std::fs::write(&head, wrong.to_string()).unwrap();
         restore(last).await.fails(1, "lacks segment");
     }
+    std::fs::write(&head, "{").unwrap();
+    place.run("backup verify", "").await.fails(1, "the continuous backup that is named above");
     std::fs::write(&head, whole).unwrap();
     restore(last).await.succeeds();
     new.wait_ready().await;

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use tombolo_client::{Operations, proto::Rule};
+use tombolo_demo::http;
 use tombolo_testing::{
     Cluster, free_address, http_get, wait_until, with_links_paused,
     world::{World, held_by_all},
@@ -19,8 +20,18 @@ async fn a_snapshot_is_followed_by_changes_and_a_stopped_sink_continues_without_
     keys.put("document", "{\"a\":\n[1]}").await.unwrap();
     keys.put("ambiguous", r#"{"a":1,"a":2}"#).await.unwrap();
     keys.put([0xff], [0xfe]).await.unwrap();
-    let sink = Sink::of("default", endpoint, &webhook, &format!("--metrics-listen {metrics}"));
+    let options = format!("--metrics-listen {metrics} --metrics-hosts sink.example");
+    let sink = Sink::of("default", endpoint, &webhook, &options);
     webhook.wait_for_count("snapshot_completed", 2).await;
+    for (host, page, status) in
+        [("sink", "sink", 200), ("other", "other", 403), ("sink", "other", 403)]
+    {
+        let request = http::Request::get(format!("http://{host}.example/metrics"));
+        let request =
+            request.header("origin", format!("http://{page}.example")).body(String::new());
+        let response = http::send(&metrics, &Default::default(), request.unwrap()).await.unwrap();
+        assert_eq!(response.status(), status, "{host}, from {page}");
+    }
     let copy = webhook.copy();
     assert!(copy.values().all(|it| it["op"] == "r" && it["source"]["snapshot"] == "true"));
     let rows = json!([

@@ -149,6 +149,12 @@ impl Sink {
         output
     }
 
+    /// As the list of processes shows it.
+    pub(crate) fn command_line(&self) -> String {
+        let id = self.0.id().to_string();
+        tombolo_testing::Invocation::of("ps").words("-ww -o args= -p").arg(id).run().succeeds()
+    }
+
     pub(crate) async fn wait_for_log(&self, text: &str) {
         wait_until(&format!("the log has `{text}`"), async || self.output().contains(text)).await;
     }

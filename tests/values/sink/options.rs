@@ -25,8 +25,6 @@ async fn invalid_options_are_refused_without_showing_secrets() {
         (format!("s {hook} --lease 10ms"), "--lease"),
         (format!("s --webhook {SECRET}"), "takes a URL"),
         (format!("s --webhook http://u:{SECRET}@{unused}/"), "has credentials"),
-        (format!("s --webhook http://{unused}/?key={SECRET}"), "--webhook @FILE"),
-        (format!("s --webhook http://{unused}/hooks/{SECRET}Xq7Lw0Zr5T"), "--webhook @FILE"),
         (format!("s --webhook @{empty}"), "is empty"),
         (format!("s {hook} --webhook-headers-file {headers}"), "line 2"),
         (format!("s {hook} --webhook-secret-file {SECRET}"), "the file of --webhook-secret-file"),
@@ -126,4 +124,23 @@ async fn a_sink_needs_only_grants_for_its_keys_and_its_position() {
     assert_eq!(headers["authorization"], format!("Bearer {SECRET}"));
     assert!(headers["webhook-signature"].to_str().unwrap().starts_with("v1,"));
     cluster.stop().await;
+}
+
+/// The scheduler cannot run `ps`.
+mod real_time {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_list_of_processes_does_not_show_the_url() {
+        let unused = free_address();
+        for option in ["--webhook ", "--webhook="] {
+            let sink = Sink::start(&format!(
+                "sink run s {option}http://{unused}/{SECRET} --metrics-listen 127.0.0.1:0 -e {unused} --timeout 10m"
+            ));
+            sink.wait_for_log("serving").await;
+            let shown = sink.command_line();
+            assert!(shown.contains("sink run s --webhook") && !shown.contains(SECRET), "{shown}");
+            sink.kill().await;
+        }
+    }
 }

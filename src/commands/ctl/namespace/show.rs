@@ -6,7 +6,7 @@ use indicatif::{DecimalBytes, HumanCount};
 use serde::Serialize;
 use tombolo_client::{HybridTime, proto as v1};
 use tombolo_health::show::counted;
-use tombolo_text::printable;
+use tombolo_text::{Warning, printable};
 
 use super::values::show_values;
 use crate::ctl::NamespaceJson;
@@ -169,8 +169,11 @@ pub(super) fn status(
         writeln!(out, "erasure not confirmed: {}", printable(&status.not_confirmed.join("; ")))?;
     }
     for problem in &status.problems {
-        let mark = if tombolo_health::is_warning(problem) { "warning:" } else { "!" };
-        writeln!(out, "{mark} {} ({})", printable(&problem.text), printable(&problem.runbook))?;
+        let text = format!("{} ({})", problem.text, problem.runbook);
+        match tombolo_health::is_warning(problem) {
+            true => writeln!(out, "{}", Warning::Finding.of(text))?,
+            false => writeln!(out, "! {}", printable(&text))?,
+        }
     }
     Ok(())
 }

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, io::Write};
 
 use serde::Serialize;
 use tombolo_client::{Admin, proto as v1};
+use tombolo_text::Warning;
 
 use crate::connection::Connection;
 use crate::ctl::confirm::confirm_named;
@@ -135,7 +136,8 @@ pub(super) async fn list(
         (recovery_time, "this region was recovered or restored, and may have lost parts of them"),
     ] {
         if !time.is_empty() {
-            writeln!(io.err, "warning: the list may lack commits from before {time}: {reason}")?;
+            let text = format!("the list may lack commits from before {time}: {reason}");
+            writeln!(io.err, "{}", Warning::Finding.of(text))?;
         }
     }
     if more {

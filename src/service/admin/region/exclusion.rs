@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The refusal of a request with this consequence. `consent` says how to accept it.
-pub(super) fn unaccepted(consequence: String, consent: &str) -> Status {
+pub(crate) fn unaccepted(consequence: String, consent: &str) -> Status {
     let text = format!("{consequence}; to go ahead anyway, {consent}");
     Reason::HarmNotAccepted.status(text, &[("consequence", consequence)])
 }

@@ -4,6 +4,7 @@ use std::{collections::VecDeque, slice, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use tombolo_backoff::Backoff;
+use tombolo_text::Warning;
 
 use super::{
     held::{Held, has_same_after, without_before},
@@ -132,7 +133,7 @@ impl<'a> Sender<'a> {
         let Some(event) = queue.pop_front() else { return Ok(()) };
         let (event, member) = if self.options.skipped_ids.contains(&event.id) {
             self.monitor.update(|it| it.report.skipped += 1);
-            self.record(&event, "is skipped", "--skip-event names it").await;
+            self.record(Warning::Accepted, &event, "is skipped", "--skip-event names it").await;
             (event, "before")
         } else {
             match self.send_one(&event, None).await? {
@@ -176,7 +177,7 @@ impl<'a> Sender<'a> {
         }
         let Some((form, reason)) = shorter else { return Ok(Fate::Whole) };
         self.monitor.update(|it| it.report.shortened += 1);
-        self.record(event, "is sent without some values", &reason).await;
+        self.record(Warning::KnownLoss, event, "is sent without some values", &reason).await;
         Ok(Fate::Shortened(form))
     }
 
@@ -192,7 +193,7 @@ impl<'a> Sender<'a> {
         } else if self.skipped < self.options.skipped_max {
             self.skipped += 1;
             self.monitor.update(|it| it.report.skipped += 1);
-            self.record(event, "is skipped", &reason).await;
+            self.record(Warning::Accepted, event, "is skipped", &reason).await;
             return Ok(());
         } else if self.options.skipped_max > 0 {
             return Err(stop(format!(
@@ -203,18 +204,18 @@ impl<'a> Sender<'a> {
             return Err(stop(reason));
         }
         self.monitor.update(|it| it.report.dead_letters += 1);
-        self.record(event, "is a dead letter", &reason).await;
+        self.record(Warning::Accepted, event, "is a dead letter", &reason).await;
         Ok(())
     }
 
     /// Names the key only in the log, because the report is stored where an erasure of the key does not reach.
-    async fn record(&self, event: &Event, fate: &str, reason: &str) {
+    async fn record(&self, kind: Warning, event: &Event, fate: &str, reason: &str) {
         let (id, key) = (&event.id, key_of(event));
         self.monitor.update(|it| {
             it.report.last_refusal = Some(format!("event {id} {fate}: {reason}"));
             it.report.error = None;
         });
-        self.monitor.log_surely(format!("warning: event {id} of {key} {fate}: {reason}")).await;
+        self.monitor.log_surely(kind.of(format!("event {id} of {key} {fate}: {reason}"))).await;
     }
 
     /// Sends a batch once, and pauses if it is to be sent again.

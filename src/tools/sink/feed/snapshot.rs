@@ -21,6 +21,7 @@ use tombolo_client::{
 };
 use tombolo_core::key::KEY_BYTES_MAX;
 use tombolo_json::{base64, unbase64};
+use tombolo_text::Warning;
 
 use super::{CHUNK_ITEMS, Feed, GIVE_UP_AFTER, read_key, split::has_key};
 use crate::{
@@ -222,10 +223,10 @@ impl Feed {
                 }
                 false => "",
             };
-            self.monitor.log(format!(
-                "warning: shard {shard} gets a new snapshot, because {cause}; the receiver may \
+            self.monitor.log(Warning::KnownLoss.of(format!(
+                "shard {shard} gets a new snapshot, because {cause}; the receiver may \
                  have missed deletions{remedy}"
-            ));
+            )));
             self.monitor.update(|it| it.resets += 1);
             self.part.misses_deletions = true;
         }

@@ -1,6 +1,7 @@
 //! Notices when the files with certificates and secrets are renewed.
 
 use std::{fs, os::unix::fs::MetadataExt, path::PathBuf};
+use tombolo_text::Warning;
 
 use crate::{Error, Result, monitor::Monitor};
 
@@ -44,7 +45,9 @@ impl Files {
         };
         monitor.log(match &renewed {
             Ok(_) => "using the renewed certificates and secrets".to_owned(),
-            Err(error) => format!("warning: keeping the earlier certificates and secrets: {error}"),
+            Err(error) => {
+                Warning::Advice.of(format!("keeping the earlier certificates and secrets: {error}"))
+            }
         });
         renewed.ok()
     }

@@ -32,8 +32,6 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 const SLOW_ANSWER: Duration = Duration::from_secs(5);
 /// A longer response is not read to its end, which closes the connection.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
-/// Shorter parts of a path are taken for words.
-const TOKEN_BYTES_MIN: usize = 16;
 /// The headers that the sink sets itself.
 const RESERVED: [&str; 6] = [
     "content-length",
@@ -81,15 +79,6 @@ pub(super) struct Webhook {
     pub(super) options: WebhookOptions,
 }
 
-/// Whether a URL has a query, or a part of its path looks random, as with Slack and Discord.
-fn may_have_secret(url: &Url) -> bool {
-    let is_token = |part: &str| {
-        TOKEN_BYTES_MIN <= part.len()
-            && part.bytes().any(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase())
-    };
-    url.query().is_some() || url.path().split('/').any(is_token)
-}
-
 impl Webhook {
     pub(super) fn new(options: &WebhookOptions) -> Result<Self> {
         let invalid = |text: &str| Error::Options(text.to_owned());
@@ -102,12 +91,6 @@ impl Webhook {
         let url = url.ok_or_else(|| invalid("--webhook takes a URL with http:// or https://"))?;
         if !url.username().is_empty() || url.password().is_some() {
             return Err(invalid("the URL has credentials; put them into --webhook-headers-file"));
-        }
-        if url_file.is_none() && may_have_secret(&url) {
-            return Err(invalid(
-                "the URL has a query or a token, which every user can read in the list of processes; \
-                 write the URL to a file, and pass --webhook @FILE",
-            ));
         }
         if options.timeout.is_zero() {
             return Err(invalid("--webhook-timeout must be above zero"));
