@@ -11,7 +11,7 @@ mod tree;
 
 use super::json::{expect, next_token, parse, read_list, skip_value};
 use super::options::{Allow, InputOptions, LoadFormat};
-use super::sink::{Sink, Stop};
+use super::sink::{Sink, Stop, refuse};
 use super::source::Source;
 use crate::lines::Record;
 use crate::output::unbase64;
@@ -25,8 +25,10 @@ const SCAN: [&str; 6] =
     ["Items", "Count", "ScannedCount", "ConsumedCapacity", "LastEvaluatedKey", "NextToken"];
 const ALL_DOCS: [&str; 6] = ["rows", "docs", "total_rows", "offset", "update_seq", "new_edits"];
 
-const MORE: &str =
-    "the table had more items than this last page of the scan; append the other pages";
+const MORE: &str = "the database had more items than these pages hold; append the other pages";
+const NO_ITEMS: &str = "this reply of the database has no list of items";
+const NO_REPLY: &str =
+    "this document begins like a reply of CouchDB; put the documents into an array";
 const DESIGN: &str = "this is a design document, which has code instead of data";
 const ATTACHMENTS: &str =
     "the export lacks the content of attachments; request it with attachments=true";
@@ -90,32 +92,76 @@ pub(super) fn read(
         _ => ("JSON objects", &[], 0),
     };
     sink.detected(&format!("{name}{}", items.describe()))?;
-    // The line in which the latest page of a scan says that another one follows.
-    let mut continued_at = None;
+    let mut pages = Pages::default();
     while let Some(byte) = next_token(source)? {
         if byte == b'[' {
             read_list(source, *b"[]", |source| read_item(source, &items, sink))?;
         } else if byte == b'{' && begins_reply(source, members)? {
-            continued_at = None;
-            read_list(source, *b"{}", |source| {
-                let name: String = parse(source)?;
-                expect(source, b':')?;
-                if members[..lists].contains(&name.as_str()) {
-                    return read_list(source, *b"[]", |source| read_item(source, &items, sink));
-                }
-                if SCAN[4..].contains(&name.as_str()) && next_token(source)? != Some(b'n') {
-                    continued_at = Some(source.line);
-                }
-                skip_value(source)
-            })?;
+            pages.read(source, &members[..lists], |source| read_item(source, &items, sink))?;
         } else {
             read_item(source, &items, sink)?;
         }
     }
-    if let Some(line) = continued_at {
-        options.doubt(Allow::Incomplete, MORE).map_err(|stop| stop.at(line))?;
-    }
+    pages.finish(options)?;
     items.finish()
+}
+
+/// What the replies of a database say about the items that they lack.
+#[derive(Default)]
+struct Pages {
+    /// The number of items in all replies.
+    items: u64,
+    /// The line in which the latest reply says that another one follows.
+    continued_at: Option<u64>,
+    /// The line in which the latest reply tells the number of all items, and that number.
+    total: Option<(u64, u64)>,
+}
+
+impl Pages {
+    /// Reads a reply, whose items are in a member of one of these names.
+    fn read(
+        &mut self,
+        source: &mut Source,
+        lists: &[&str],
+        mut read_item: impl FnMut(&mut Source) -> Result<(), Stop>,
+    ) -> Result<(), Stop> {
+        let first_line = source.line;
+        let items_before = self.items;
+        let mut has_list = false;
+        self.continued_at = None;
+        read_list(source, *b"{}", |source| {
+            let name: String = parse(source)?;
+            expect(source, b':')?;
+            if lists.contains(&name.as_str()) {
+                has_list = true;
+                return read_list(source, *b"[]", |source| {
+                    self.items += 1;
+                    read_item(source)
+                });
+            }
+            let is_set = next_token(source)? != Some(b'n');
+            let line = source.line;
+            skip_value(source)?;
+            match name.as_str() {
+                "LastEvaluatedKey" | "NextToken" if is_set => self.continued_at = Some(line),
+                // Only an empty page of CouchDB's `_find` is certainly the last.
+                "bookmark" if items_before < self.items => self.continued_at = Some(line),
+                "total_rows" => {
+                    self.total = serde_json::from_slice(&source.record).ok().map(|all| (line, all));
+                }
+                "_id" => return Err(NO_REPLY.into()),
+                _ => {}
+            }
+            Ok(())
+        })?;
+        refuse([(!has_list, NO_ITEMS)]).map_err(|stop| stop.at(first_line))
+    }
+
+    fn finish(&self, options: &InputOptions) -> Result<(), Stop> {
+        let short_at = self.total.filter(|&(_, all)| self.items < all).map(|(line, _)| line);
+        let Some(line) = self.continued_at.or(short_at) else { return Ok(()) };
+        options.doubt(Allow::Incomplete, MORE).map_err(|stop| stop.at(line))
+    }
 }
 
 /// An item may have an attribute of the same name, but that is an object.

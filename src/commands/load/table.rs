@@ -6,6 +6,7 @@ use super::readings;
 use super::rows::{Rows, check_size_as_json, width};
 use super::sink::{Sink, Stop};
 use super::source::{MARK, Source};
+use super::totals::Totals;
 use crate::lines::{Record, read_row, unescape};
 use bytes::Bytes;
 use csv::StringRecord;
@@ -17,9 +18,6 @@ pub(super) const PADDED_KEY: &str =
 const SECOND_HEADER: &str =
     "this row looks like a header, too; if the rows above it are no data, use --skip-lines";
 const LONG_HEADER: &str = "the header ends beyond the limit of 64 KiB";
-const TOTALS: &str = "the last row looks like totals; delete it from the file";
-/// How rows of totals begin.
-const TOTAL_NAMES: [&str; 4] = ["total", "totals", "grand total", "sum"];
 
 pub(super) fn read(
     source: &mut Source,
@@ -44,15 +42,12 @@ pub(super) fn read(
         readings::check(rows.source(), &row, layout, options)?;
     }
     let mut records = 0;
-    // Waits until another row shows that it is not the last.
-    let mut totals = None;
+    let mut totals = Totals::default();
     while let Some(row) = rows.next()? {
         if layout.header.as_ref().is_some_and(|header| repeats(&row, header)) {
             continue;
         }
-        if let Some((line, record)) = totals.take() {
-            sink.record(line, record).map_err(|stop| stop.at(line))?;
-        }
+        totals.release(sink)?;
         readings::check(rows.source(), &row, layout, options)?;
         let row = if options.escapes { unescaped(&row)? } else { row };
         if layout.header.is_some() && is_second_header(&row, layout, records) {
@@ -65,18 +60,16 @@ pub(super) fn read(
         if !layout.is_dump() && is_padded(&record.key) {
             options.doubt(Allow::Padding, PADDED_KEY)?;
         }
-        let label =
-            row.iter().find(|cell| !cell.is_empty()).unwrap_or_default().trim_end_matches(':');
-        if !layout.is_dump() && TOTAL_NAMES.iter().any(|name| label.eq_ignore_ascii_case(name)) {
-            totals = Some((rows.record_line(), record));
+        let label = row.iter().find(|cell| !cell.is_empty()).unwrap_or_default();
+        let cells = row.iter().enumerate().filter(|&(index, _)| index != layout.key);
+        if !layout.is_dump() && totals.fits(label, cells.map(|(_, cell)| cell)) {
+            totals.hold(rows.record_line(), record);
         } else {
             sink.record(rows.record_line(), record)?;
         }
         records += 1;
     }
-    let Some((line, record)) = totals else { return Ok(()) };
-    let loaded = options.doubt(Allow::OddRows, TOTALS).and_then(|()| sink.record(line, record));
-    loaded.map_err(|stop| stop.at(line))
+    totals.finish(options, sink)
 }
 
 pub(super) fn is_padded(key: &[u8]) -> bool {

@@ -7,6 +7,7 @@ use super::readings::BACKSLASH;
 use super::sink::{Sink, Stop, refuse};
 use super::source::{MARK, Source};
 use super::table::{PADDED_KEY, is_padded};
+use super::totals::Totals;
 use crate::lines::{LineFormat, Record};
 use bytes::Bytes;
 use serde::de::IgnoredAny;
@@ -28,6 +29,40 @@ const INNER_CR: &str = "the line contains a CR; are the line ends mixed?";
 /// Cells that suggest a header.
 const NAMES: [&str; 4] = ["key", "value", "id", "name"];
 
+/// The number of lines with numbers that make words above them look like a header.
+const NUMBERS_MIN: u64 = 2;
+
+/// A first line that has words in both columns. It is a header if one of the columns has only numbers below it.
+struct FirstWords {
+    line: u64,
+    /// For the keys and the values; `None` if one of them had text.
+    numbers: [Option<u64>; 2],
+}
+
+impl FirstWords {
+    fn of(line: u64, cells: [&str; 2]) -> Option<Self> {
+        let has_words = cells.iter().all(|cell| is_text(cell));
+        has_words.then_some(Self { line, numbers: [Some(0); 2] })
+    }
+
+    fn add(&mut self, cells: [&str; 2]) {
+        for (numbers, cell) in self.numbers.iter_mut().zip(cells) {
+            // Also dates, and amounts such as `$1,50`.
+            let is_number = cell.contains(|character: char| character.is_ascii_digit());
+            *numbers = numbers.filter(|_| !is_text(cell)).map(|count| count + u64::from(is_number));
+        }
+    }
+
+    fn check(&self) -> Result<(), Stop> {
+        let is_header = self.numbers.iter().flatten().any(|&count| NUMBERS_MIN <= count);
+        refuse([(is_header, HEADER)]).map_err(|stop| stop.at(self.line))
+    }
+}
+
+fn is_text(cell: &str) -> bool {
+    cell.contains(char::is_alphabetic) && cell.parse::<f64>().is_err()
+}
+
 pub(super) fn read(
     source: &mut Source,
     options: &InputOptions,
@@ -37,10 +72,18 @@ pub(super) fn read(
     let mut buffer = Vec::new();
     let mut header = None;
     let mut is_first = true;
+    let mut first_words = None;
+    let mut totals = Totals::default();
     while let Some(line) = next_line(source, &mut buffer)? {
+        let text = String::from_utf8_lossy(line);
+        let (key, value) = text.split_once('\t').unwrap_or_default();
         if std::mem::take(&mut is_first) {
             check_first(line, options)?;
             header = options.header.then(|| line.to_vec());
+            first_words = FirstWords::of(source.record_line, [key, value])
+                .filter(|_| !(options.header || options.no_header));
+        } else if let Some(first_words) = &mut first_words {
+            first_words.add([key, value]);
         }
         // Also that of a further file.
         if header
@@ -49,9 +92,17 @@ pub(super) fn read(
         {
             continue;
         }
-        sink.record(source.record_line, record_of(line, options)?)?;
+        totals.release(sink)?;
+        let record = record_of(line, options)?;
+        // Escapes come from dumps, which have no totals.
+        if !options.escapes && totals.fits(key, std::iter::once(value)) {
+            totals.hold(source.record_line, record);
+        } else {
+            sink.record(source.record_line, record)?;
+        }
     }
-    Ok(())
+    first_words.as_ref().map_or(Ok(()), FirstWords::check)?;
+    totals.finish(options, sink)
 }
 
 fn check_first(line: &[u8], options: &InputOptions) -> Result<(), Stop> {

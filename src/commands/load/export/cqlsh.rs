@@ -8,7 +8,7 @@ use super::tree::Json;
 use crate::load::options::InputOptions;
 use crate::load::rows::{COLUMNS_MAX, check_size_as_json, too_many_cells};
 use crate::load::sink::{Sink, Stop};
-use crate::load::source::Source;
+use crate::load::source::{MARK, Source};
 use std::io::BufRead;
 
 const ONE_LAYER: &str =
@@ -56,7 +56,8 @@ pub(in crate::load) fn read(
             names.clone_from(&cells);
         }
         // Also that of a further file.
-        if cells == names && !options.no_header {
+        let unmarked = cells.iter().map(|cell| cell.trim_start_matches(MARK));
+        if !options.no_header && unmarked.eq(names.iter().map(String::as_str)) {
             continue;
         }
         if cells.len() != names.len() {

@@ -59,7 +59,7 @@ async fn cqlsh_has_one_or_two_layers_of_backslashes() {
     for (flag, cell) in
         [("", r#""a,\"b\"\\n\\xa0C:\\\\new""#), (" --escapes", r#""a,\"b\"\n\xa0C:\\new""#)]
     {
-        let table = format!("id,note\r\n1,{cell}\r\nid,note\r\n2,\r\n");
+        let table = format!("id,note\r\n1,{cell}\r\n\u{feff}id,note\r\n2,\r\n");
         let command = format!("a.csv --format cqlsh --key-field id --value-column note{flag}");
         loads(&command, &table, &[("1", text), ("2", "")]).await;
         refuses("a.csv --key-column id", &table, 0, "--format cqlsh").await;
@@ -93,6 +93,8 @@ async fn wrong_keys_and_values_are_named() {
         ("a --format mongodb", r#"{"_id":{"a":1}}"#, "--key-field _id.NAME"),
         ("a --format mongodb", &deep, "nested"),
         ("a --format couchdb", r#"{"rows":[{"id":"a"}]}"#, "include_docs=true"),
+        ("a --format couchdb", r#"{"offset":5,"_id":"a"}"#, "put the documents into an array"),
+        (DYNAMODB, r#"{"Count":5,"ScannedCount":5}"#, "no list of items"),
         ("a --format consul --key-field a", CONSUL, "no fields"),
         ("a.csv --key-field a", "a,b\n1,2\n", "--key-column"),
         ("a --key-field k --ttl-field t", r#"{"k":1,"t":"soon"}"#, "not a number of seconds"),

@@ -71,6 +71,49 @@ async fn lines_of_key_tab_value() {
 }
 
 #[tokio::test]
+async fn headers_and_totals_show_in_the_other_rows() {
+    let odd = "--allow odd-rows";
+    needs(
+        "a",
+        "Stadt\tEinwohner\na\t1.200\nb\t7,5\n",
+        1,
+        "--header",
+        &[("a", "1.200"), ("b", "7,5")],
+    )
+    .await;
+    needs("a", "sku\tfruit\n1\tfig\n2\tkiwi\n", 1, "--header", &[("1", "fig"), ("2", "kiwi")])
+        .await;
+    needs("a", "a\tx\nb\t1\nc\t2\n", 1, "--no-header", &[("a", "x"), ("b", "1"), ("c", "2")]).await;
+    needs("a", "a\tx\nTotal:\t1\n", 2, odd, &[("Total:", "1"), ("a", "x")]).await;
+    let all = [("Summe", "0.6"), ("a", "0.1"), ("b", "0.2"), ("c", "0.3")];
+    needs("a", "a\t0.1\nb\t0.2\nc\t0.3\nSumme\t0.6\n", 4, odd, &all).await;
+    needs("a.csv", "key,value\na,0.1\nb,0.2\nc,0.3\nSumme,0.6\n", 5, odd, &all).await;
+    for values in ["1 2 3", "0 0 5 5", "1 2 3 6 7", "x 1 2 y", "1e3 1 2"] {
+        let rows = Vec::from_iter(["a", "b", "c", "d", "e"].into_iter().zip(values.split(' ')));
+        let text: String = rows.iter().map(|(key, value)| format!("{key}\t{value}\n")).collect();
+        loads("a", text, &rows).await;
+    }
+}
+
+#[tokio::test]
+async fn couchdb_tells_that_it_has_more_documents() {
+    let couchdb = "a --format couchdb";
+    let both = [("a", r#"{"_id":"a"}"#), ("b", r#"{"_id":"b"}"#)];
+    let page = |id| format!(r#"{{"total_rows":2,"rows":[{{"doc":{{"_id":"{id}"}}}}]}}"#);
+    needs(couchdb, page("a"), 1, "--allow incomplete", &both[..1]).await;
+    loads(couchdb, page("a") + &page("b"), &both).await;
+    let found = r#"{"docs":[{"_id":"a"}],"bookmark":"g1"}"#;
+    needs(couchdb, found, 1, "--allow incomplete", &both[..1]).await;
+    loads(couchdb, format!(r#"{found}{{"docs":[],"bookmark":"g1"}}"#), &both[..1]).await;
+}
+
+#[tokio::test]
+async fn sets_are_not_merged_for_lack_of_their_rule() {
+    let member = r#"{"key":"a","type":"set","value":"1"}"#;
+    refuses("a -n unknown", member, 0, "--merge keeps them").await;
+}
+
+#[tokio::test]
 async fn exports() {
     let incomplete = "--allow incomplete";
     let expiries = "--allow lost-expiries";
