@@ -170,13 +170,15 @@ pub struct Revision {
 }
 /// Makes a write safe to repeat: it is applied once, and a repeated request returns the outcome of the
 /// first one. If two regions execute the same request concurrently, clients see one version. A region
-/// keeps outcomes for ten minutes, and for a day if the number is at least 2^40; see docs/reference/request-ids.md.
+/// keeps outcomes for ten minutes, and for a day if the number is from 2^40 to below 2^63; see
+/// docs/reference/request-ids.md.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestId {
     /// A random number other than zero, chosen once by each client instance.
     #[prost(fixed64, tag = "1")]
     pub client: u64,
     /// Increases with every new write of the client instance. A repeated write has the same number.
+    /// The client libraries count from 2^63 + (Unix time in seconds \<\< 24), and send no id that is older than ten minutes.
     #[prost(uint64, tag = "2")]
     pub number: u64,
 }
@@ -3022,6 +3024,9 @@ pub struct GetClusterResponse {
     /// Whether the contacted node's data directory is known to outlast a reboot, unlike one in tmpfs.
     #[prost(bool, tag = "15")]
     pub data_on_disk: bool,
+    /// Whether the contacted node has the setting `detach_as`.
+    #[prost(bool, tag = "16")]
+    pub detached: bool,
 }
 /// The nodes that can read a shard without asking another one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3088,7 +3093,7 @@ pub struct Node {
     /// Whether an operator has removed it, and its replicas are still moving away.
     #[prost(bool, tag = "19")]
     pub leaving: bool,
-    /// Unset if it did not respond, has an older version, or the caller lacks the grant `observe`.
+    /// Unset if it did not respond, or has an older version. A caller without the grant `observe` gets only `encrypted`.
     #[prost(message, optional, tag = "20")]
     pub encryption: ::core::option::Option<NodeEncryption>,
     /// The names of its background tasks that keep failing. ListTasks has their errors.
@@ -10822,6 +10827,10 @@ pub struct UpdateNamespaceRequest {
     /// The schema comes from a backup, so it is accepted even if some of its keywords check nothing.
     #[prost(bool, tag = "11")]
     pub restores_schema: bool,
+    /// Confirms that stored values keep their deadlines, and can outlive a new or lower `max_ttl`. Not needed for a
+    /// namespace that was never written.
+    #[prost(bool, tag = "12")]
+    pub keep_deadlines: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateNamespaceResponse {
@@ -13753,6 +13762,9 @@ pub struct UpdateUserRequest {
     pub remove_roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, optional, tag = "4")]
     pub disabled: ::core::option::Option<bool>,
+    /// Disabling a user in `access.admins` stops only its tokens, and fails with HARM_NOT_ACCEPTED unless this is set.
+    #[prost(bool, tag = "5")]
+    pub accept_exposure: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpdateUserResponse {

@@ -1086,12 +1086,14 @@ func (x *Revision) GetIndex() uint64 {
 
 // Makes a write safe to repeat: it is applied once, and a repeated request returns the outcome of the
 // first one. If two regions execute the same request concurrently, clients see one version. A region
-// keeps outcomes for ten minutes, and for a day if the number is at least 2^40; see docs/reference/request-ids.md.
+// keeps outcomes for ten minutes, and for a day if the number is from 2^40 to below 2^63; see
+// docs/reference/request-ids.md.
 type RequestId struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A random number other than zero, chosen once by each client instance.
 	Client uint64 `protobuf:"fixed64,1,opt,name=client,proto3" json:"client,omitempty"`
 	// Increases with every new write of the client instance. A repeated write has the same number.
+	// The client libraries count from 2^63 + (Unix time in seconds << 24), and send no id that is older than ten minutes.
 	Number        uint64 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

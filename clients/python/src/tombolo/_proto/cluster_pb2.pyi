@@ -62,7 +62,7 @@ class GetClusterRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class GetClusterResponse(_message.Message):
-    __slots__ = ("cluster_id", "region", "node_id", "version", "shard_count", "nodes", "leaders", "time", "level", "founding_id", "incarnation", "hosts", "founding_shard_count", "shard_ids", "data_on_disk")
+    __slots__ = ("cluster_id", "region", "node_id", "version", "shard_count", "nodes", "leaders", "time", "level", "founding_id", "incarnation", "hosts", "founding_shard_count", "shard_ids", "data_on_disk", "detached")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     REGION_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -78,6 +78,7 @@ class GetClusterResponse(_message.Message):
     FOUNDING_SHARD_COUNT_FIELD_NUMBER: _ClassVar[int]
     SHARD_IDS_FIELD_NUMBER: _ClassVar[int]
     DATA_ON_DISK_FIELD_NUMBER: _ClassVar[int]
+    DETACHED_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     region: str
     node_id: int
@@ -93,7 +94,8 @@ class GetClusterResponse(_message.Message):
     founding_shard_count: int
     shard_ids: _containers.RepeatedScalarFieldContainer[int]
     data_on_disk: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., region: _Optional[str] = ..., node_id: _Optional[int] = ..., version: _Optional[str] = ..., shard_count: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., leaders: _Optional[_Iterable[_Union[ShardLeader, _Mapping]]] = ..., time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., founding_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., hosts: _Optional[_Iterable[_Union[ShardHosts, _Mapping]]] = ..., founding_shard_count: _Optional[int] = ..., shard_ids: _Optional[_Iterable[int]] = ..., data_on_disk: _Optional[bool] = ...) -> None: ...
+    detached: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., region: _Optional[str] = ..., node_id: _Optional[int] = ..., version: _Optional[str] = ..., shard_count: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., leaders: _Optional[_Iterable[_Union[ShardLeader, _Mapping]]] = ..., time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., founding_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., hosts: _Optional[_Iterable[_Union[ShardHosts, _Mapping]]] = ..., founding_shard_count: _Optional[int] = ..., shard_ids: _Optional[_Iterable[int]] = ..., data_on_disk: _Optional[bool] = ..., detached: _Optional[bool] = ...) -> None: ...
 
 class ShardHosts(_message.Message):
     __slots__ = ("shard", "node_ids")

@@ -207,7 +207,7 @@ class DeleteNamespaceResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class UpdateNamespaceRequest(_message.Message):
-    __slots__ = ("namespace", "update_mask", "validate_only", "request_id", "comment", "erase", "move_home", "stepwise", "forwarded_user", "drop_indexes", "restores_schema")
+    __slots__ = ("namespace", "update_mask", "validate_only", "request_id", "comment", "erase", "move_home", "stepwise", "forwarded_user", "drop_indexes", "restores_schema", "keep_deadlines")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     UPDATE_MASK_FIELD_NUMBER: _ClassVar[int]
     VALIDATE_ONLY_FIELD_NUMBER: _ClassVar[int]
@@ -219,6 +219,7 @@ class UpdateNamespaceRequest(_message.Message):
     FORWARDED_USER_FIELD_NUMBER: _ClassVar[int]
     DROP_INDEXES_FIELD_NUMBER: _ClassVar[int]
     RESTORES_SCHEMA_FIELD_NUMBER: _ClassVar[int]
+    KEEP_DEADLINES_FIELD_NUMBER: _ClassVar[int]
     namespace: Namespace
     update_mask: _field_mask_pb2.FieldMask
     validate_only: bool
@@ -230,7 +231,8 @@ class UpdateNamespaceRequest(_message.Message):
     forwarded_user: str
     drop_indexes: bool
     restores_schema: bool
-    def __init__(self, namespace: _Optional[_Union[Namespace, _Mapping]] = ..., update_mask: _Optional[_Union[_field_mask_pb2.FieldMask, _Mapping]] = ..., validate_only: _Optional[bool] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., comment: _Optional[str] = ..., erase: _Optional[bool] = ..., move_home: _Optional[bool] = ..., stepwise: _Optional[bool] = ..., forwarded_user: _Optional[str] = ..., drop_indexes: _Optional[bool] = ..., restores_schema: _Optional[bool] = ...) -> None: ...
+    keep_deadlines: bool
+    def __init__(self, namespace: _Optional[_Union[Namespace, _Mapping]] = ..., update_mask: _Optional[_Union[_field_mask_pb2.FieldMask, _Mapping]] = ..., validate_only: _Optional[bool] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., comment: _Optional[str] = ..., erase: _Optional[bool] = ..., move_home: _Optional[bool] = ..., stepwise: _Optional[bool] = ..., forwarded_user: _Optional[str] = ..., drop_indexes: _Optional[bool] = ..., restores_schema: _Optional[bool] = ..., keep_deadlines: _Optional[bool] = ...) -> None: ...
 
 class UpdateNamespaceResponse(_message.Message):
     __slots__ = ("namespace", "remaining_steps", "changed", "plan")
