@@ -80,9 +80,29 @@ impl RequestId {
     /// No counter gets this far. A number that is the hash of a text is lower once in eight million times.
     pub const FIRST_OF_KEYS: u64 = 1 << 40;
 
+    /// How long after its generation an id may be sent. Regions keep its result for a little longer.
+    pub const REPEATABLE_SECONDS: u64 = 600;
+    /// The numbers from here on are generated, and carry their time. The number of a text is always lower.
+    const FIRST_GENERATED: u64 = 1 << 63;
+    /// The bits of a generated number that count the requests of one second.
+    const COUNTER_BITS: u32 = 24;
+
     /// Whether it stands for an idempotency key, whose result is kept for longer.
     pub const fn is_of_key(self) -> bool {
-        Self::FIRST_OF_KEYS <= self.number
+        Self::FIRST_OF_KEYS <= self.number && self.number < Self::FIRST_GENERATED
+    }
+
+    /// The number that a client generates after `previous`, which is 0 at first.
+    pub fn number_after(previous: u64, unix_seconds: u64) -> u64 {
+        previous.saturating_add(1).max(Self::FIRST_GENERATED | unix_seconds << Self::COUNTER_BITS)
+    }
+
+    /// Whether it was generated so long ago that its result may be gone, and a repeat could execute again.
+    pub fn is_too_old(self, unix_seconds: u64) -> bool {
+        let time = self.number.checked_sub(Self::FIRST_GENERATED);
+        time.is_some_and(|time| {
+            (time >> Self::COUNTER_BITS) + Self::REPEATABLE_SECONDS < unix_seconds
+        })
     }
 }
 

@@ -244,9 +244,7 @@ impl Shard {
         for kind in [Kind::Dedup, Kind::DedupBlock] {
             let mut pairs = self.pairs.iterate(keys.kind_range(kind), true);
             for &client in wanted {
-                pairs.seek_for_prev(
-                    keys.dedup(kind, RequestId { client, number: RequestId::FIRST_OF_KEYS - 1 }),
-                );
+                pairs.seek_for_prev(keys.dedup(kind, RequestId { client, number: u64::MAX }));
                 pairs.check()?;
                 let last = pairs.key().map(|key| self.request(key)).transpose()?;
                 let Some(last) = last.filter(|last| last.client == client) else { continue };

@@ -170,6 +170,11 @@ reasons! {
         "The request id's client is 0, or the id was used for another request."
         "Choose a random `client` once, and increase `number` with every new write. Reuse an id \
          only to retry the same write."
+    RequestIdTooOld "REQUEST_ID_TOO_OLD" FailedPrecondition Never 0
+        "The request id was generated more than ten minutes ago. Its result may be gone, so a \
+         repeat could execute the write again. The outcome of the first call stays unknown."
+        "Read the key to see whether the write was applied. For later repeats, give each write an \
+         idempotency key, which lasts a day."
     TypeMismatch "TYPE_MISMATCH" FailedPrecondition Never 0
         "The operation does not match the namespace's rule (metadata `rule`) or the type of the \
          map field (`held`)."

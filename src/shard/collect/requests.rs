@@ -15,6 +15,8 @@ use crate::error::ShardError;
 
 /// How long the result of an idempotency key is kept.
 const KEY_RETENTION: Duration = Duration::from_hours(24);
+/// How much longer other results are kept, for a repeat that was sent at the last moment.
+const LAST_ATTEMPT: Duration = Duration::from_mins(1);
 /// A pass reads all results, so the pause after it grows by this for each result that it has kept.
 const PAUSE_PER_RESULT: Duration = Duration::from_micros(10);
 
@@ -52,7 +54,7 @@ pub(super) fn is_old(request: RequestId, result: &RequestResult, before: HybridT
     let longer = if request.is_of_key() {
         KEY_RETENTION.saturating_sub(REQUEST_RETENTION)
     } else {
-        Duration::ZERO
+        LAST_ATTEMPT
     };
     u128::from(result.executed_at.physical_ms()) + longer.as_millis()
         < u128::from(before.physical_ms())
@@ -96,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_kept_for_a_day_and_another_request_for_ten_minutes() {
+    fn a_key_is_kept_for_a_day_and_another_request_for_eleven_minutes() {
         let minute = |minutes: u64| HybridTime::new(minutes * 60_000, 0).unwrap();
         let answer = Answer::ChecksFailed(Vec::new());
         let result =
@@ -104,7 +106,9 @@ mod tests {
         let is_old_after = |number, minutes: u64| {
             is_old(RequestId { client: 1, number }, &result, minute(90 + minutes))
         };
-        assert_eq!([10, 11].map(|minutes| is_old_after(20_000, minutes)), [false, true]);
+        for number in [20_000, RequestId::number_after(0, 6000)] {
+            assert_eq!([11, 12].map(|minutes| is_old_after(number, minutes)), [false, true]);
+        }
         assert_eq!(
             [11, 1440, 1441].map(|minutes| is_old_after(u64::MAX >> 1, minutes)),
             [false, false, true]
