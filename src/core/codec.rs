@@ -497,11 +497,11 @@ impl<T: Codec> Codec for Option<T> {
     }
 }
 
-/// A flag that was added to an encoding, directly before an `Option`. Unless it is set, it takes no byte.
+/// A flag that was added to an encoding, directly before an `Option` or a `bool`. Unless it is set, it takes no byte.
 pub(crate) struct AddedFlag(pub(crate) bool);
 
 impl AddedFlag {
-    /// No `Option` begins with it, so a reader that does not know the flag fails.
+    /// Neither begins with it, so a reader that does not know the flag fails.
     const SET: u8 = 0xe5;
 }
 

@@ -647,6 +647,7 @@ async fn close_incarnations(shard: &Shard, due: &BTreeSet<NamespaceId>) -> Resul
             let deadline = Instant::now() + PROPOSAL_TIMEOUT;
             let close = Close { namespace, members, ended: incarnations };
             shard.propose(&Command::Close(close), deadline).await?;
+            shard.expect_duplicates();
         }
     }
     Ok(())

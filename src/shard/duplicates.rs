@@ -95,8 +95,10 @@ impl Shard {
 fn find_due(store: &ShardStore) -> Result<BTreeMap<NamespaceId, Vec<Due>>, StorageError> {
     let (frontiers, mut found) = (store.frontiers(), BTreeMap::<_, Vec<Due>>::new());
     store.each_request_result(|request, result| {
-        if let Some(trail) = &result.trail
-            && frontiers.get(&trail.namespace).is_some_and(|it| result.winner(it).is_some())
+        if let Some(trail) = result.trail.as_ref().filter(|trail| !trail.duplicates.is_empty())
+            && let Some(frontier) = frontiers.get(&trail.namespace)
+            && (result.winner(frontier).is_some()
+                || !result.orphans(frontier, &store.closed(trail.namespace)).is_empty())
         {
             let commands = found.entry(trail.namespace).or_default();
             let mut due =

@@ -4,11 +4,13 @@
 //! results of the writes that its receiver lacks. They arrive before the records are visible, and the repair
 //! may fail, so an execution counts only when the frontier covers it.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::{Answer, RequestResult};
 use crate::{
-    codec::{Added, fields, variants},
+    codec::{Added, AddedFlag, Codec, DecodeError, Reader, Writer, fields, variants},
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId, RequestId},
     members::Members,
@@ -20,6 +22,8 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trail {
     pub namespace: NamespaceId,
+    /// Whether this region reverses its additions in place of a region that has ended before it could.
+    pub stands_in: bool,
     /// Whether the request adds to a counter. Then its result is kept until every holder has the write.
     pub is_addition: bool,
     /// The first write of each execution, except that of the answer.
@@ -57,6 +61,7 @@ impl Trail {
     pub(crate) const fn new(namespace: NamespaceId, is_addition: bool) -> Self {
         Self {
             namespace,
+            stands_in: false,
             is_addition,
             duplicates: Vec::new(),
             additions: Vec::new(),
@@ -93,6 +98,16 @@ impl RequestResult {
         self.trail.as_ref().filter(|it| !it.additions.is_empty())?;
         let own = self.executions().next()?;
         self.executions().find(|&dot| dot.actor < own.actor && frontier.covers(dot))
+    }
+
+    /// The applied executions of `ended` incarnations that were to reverse their additions, and may not have.
+    pub fn orphans(&self, frontier: &VersionVector, ended: &BTreeSet<Actor>) -> Vec<Dot> {
+        let stands_in = self.trail.as_ref().is_some_and(|trail| trail.stands_in);
+        let Some(own) = self.executions().next().filter(|_| stands_in) else { return Vec::new() };
+        let has_ended = |dot: Dot| ended.iter().any(|last| last.is_or_follows(dot.actor));
+        let is_orphan =
+            |&dot: &Dot| own.actor < dot.actor && frontier.covers(dot) && has_ended(dot);
+        self.executions().filter(is_orphan).collect()
     }
 
     /// Whether a repair has brought it, but not yet its write. Then it answers no request, and the result of
@@ -134,7 +149,8 @@ pub enum ResultsChange {
     Reverse(Reverse),
 }
 
-/// Reverses this region's additions of the requests that have a [winner](RequestResult::winner).
+/// Reverses this region's additions of the requests that have a [winner](RequestResult::winner), or an
+/// [orphan](RequestResult::orphans) that still counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reverse {
     pub requests: Vec<RequestId>,
@@ -145,7 +161,30 @@ pub struct Reverse {
     pub members: Members,
 }
 
-fields!(Trail { namespace, is_addition, duplicates, additions, spread });
+impl Codec for Trail {
+    const BYTES_MIN: usize = 4;
+
+    fn encode(&self, writer: &mut Writer) {
+        self.namespace.encode(writer);
+        AddedFlag(self.stands_in).encode(writer);
+        self.is_addition.encode(writer);
+        self.duplicates.encode(writer);
+        self.additions.encode(writer);
+        self.spread.encode(writer);
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            namespace: Codec::decode(reader)?,
+            stands_in: AddedFlag::decode(reader)?.0,
+            is_addition: Codec::decode(reader)?,
+            duplicates: Codec::decode(reader)?,
+            additions: Codec::decode(reader)?,
+            spread: Codec::decode(reader)?,
+        })
+    }
+}
+
 fields!(Spread { hashes, is_confirmed });
 fields!(OwnAddition { share, seq, amount });
 fields!(ChangeResults { namespace, rule, local, time, change });

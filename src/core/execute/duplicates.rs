@@ -1,5 +1,5 @@
 //! Keeps the [trails](Trail) of requests, and reverses the additions that a region with a lower number has
-//! made, too.
+//! made, too. If the region with the higher number ends before it has done so, the other one stands in.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,14 +19,14 @@ use crate::{
         Write,
     },
     element::{Element, Part, user_key},
-    id::{Actor, RequestId},
+    id::{Actor, Dot, RequestId},
     level,
     merkle::position_of,
     policy::Epoch,
     record::Rule,
     request::RequestKey,
     split::owns,
-    typed::{Action, Mutation},
+    typed::{Action, Mutation, is_visible},
 };
 
 /// The result of a request that this region has executed, with the executions that an `earlier` result knows.
@@ -71,7 +71,9 @@ fn trail_of<S: ShardState>(state: &S, write: &Write, answer: &Answer) -> Option<
         }
     }
     let is_addition = !additions.is_empty();
-    Some(Trail { additions, ..Trail::new(write.namespace, is_addition) })
+    // The shares of a bounded counter do not show their reversals, and a second reversal could sell too much.
+    let stands_in = is_addition && write.rule != Rule::Bounded && level::STAND_INS <= state.level();
+    Some(Trail { stands_in, additions, ..Trail::new(write.namespace, is_addition) })
 }
 
 pub(super) fn execute<S: ShardState>(
@@ -109,6 +111,7 @@ fn keep<S: ShardState>(
         mine => RequestResult {
             executed_at: theirs.executed_at.max(scope.time),
             trail: Some(Trail {
+                stands_in: false,
                 additions: Vec::new(),
                 spread: Spread::of(theirs.spread().map_or(&[], |it| &it.hashes)),
                 ..trail.clone()
@@ -142,27 +145,46 @@ pub(super) fn reverse<S: ShardState>(
     fold_in_values(state, scope.namespace, keys.values())?;
 
     let stable = if state.members() == due.members { due.stable } else { 0 };
+    let closed = state.closed(scope.namespace);
     let mut plan = Plan::new(&*state, scope, local, None);
     let mut losers = Vec::new();
     for &id in BTreeSet::from_iter(&due.requests) {
         let Some(result) = state.request_result(id)? else { continue };
-        let Some(winner) = result.winner(plan.frontier()) else { continue };
         let Some(mut trail) = result.trail.clone().filter(|it| it.namespace == scope.namespace)
         else {
             continue;
         };
-        if let (Rule::Bounded, Answer::Written { results, .. }) = (scope.rule, &result.answer)
-            && let Some(own) = results.first()
-        {
-            let request = RequestKey { id, fingerprint: result.fingerprint };
-            let amounts =
-                trail.additions.drain(..).filter_map(|it| Some((keys.get(&it.share)?, it.amount)));
-            bounded::reverse(&mut plan, amounts, (request, own), (Epoch::ZERO, own.time, winner))?;
+        let mut spared = Vec::new();
+        if let Some(winner) = result.winner(plan.frontier()) {
+            if let (Rule::Bounded, Answer::Written { results, .. }) = (scope.rule, &result.answer)
+                && let Some(own) = results.first()
+            {
+                let request = RequestKey { id, fingerprint: result.fingerprint };
+                let additions = trail.additions.drain(..);
+                let amounts = additions.filter_map(|it| Some((keys.get(&it.share)?, it.amount)));
+                let order = (Epoch::ZERO, own.time, winner);
+                bounded::reverse(&mut plan, amounts, (request, own), order)?;
+            }
+        } else {
+            let orphans = result.orphans(plan.frontier(), &closed);
+            let Some(own) = result.executions().next().filter(|_| !orphans.is_empty()) else {
+                continue;
+            };
+            let is_alone =
+                matches!(&result.answer, Answer::Written { results, .. } if results.len() == 1);
+            for addition in std::mem::take(&mut trail.additions) {
+                let key = shares.get(&addition.share).copied();
+                let offset = addition.seq.saturating_sub(own.seq);
+                // A region with a lower number may still turn up with the same request.
+                let is_spared =
+                    addition.amount != 0 && !any_counts(&plan, key, &orphans, offset, is_alone)?;
+                if is_spared { &mut spared } else { &mut trail.additions }.push(addition);
+            }
         }
-        losers.push((id, result, trail));
+        losers.push((id, result, trail, spared));
     }
     let mut by_share: BTreeMap<u64, Vec<&mut OwnAddition>> = BTreeMap::new();
-    for addition in losers.iter_mut().flat_map(|(_, _, trail)| &mut trail.additions) {
+    for addition in losers.iter_mut().flat_map(|(_, _, trail, _)| &mut trail.additions) {
         by_share.entry(addition.share).or_default().push(addition);
     }
     let mut unfinished = BTreeSet::new();
@@ -174,11 +196,34 @@ pub(super) fn reverse<S: ShardState>(
         }
     }
     plan.finish().execute(state);
-    for (id, result, mut trail) in losers {
+    for (id, result, mut trail, spared) in losers {
         trail.additions.retain(|it| unfinished.contains(&it.share));
+        trail.stands_in &= !trail.additions.is_empty();
+        trail.additions.extend(spared);
         if result.trail.as_ref() != Some(&trail) {
             state.put_request_result(id, &RequestResult { trail: Some(trail), ..result });
         }
     }
     Ok(())
+}
+
+/// Whether one of the `orphans` still adds to the counter of `own_share`. See [`reversal::counts`].
+fn any_counts<S: ShardState>(
+    plan: &Plan<'_, S>,
+    own_share: Option<&Bytes>,
+    orphans: &[Dot],
+    offset: u64,
+    is_alone: bool,
+) -> Result<bool, S::Error> {
+    let Some(element) = own_share.and_then(|key| Element::from_key(key)) else { return Ok(false) };
+    for first in orphans {
+        let key = Element { part: Part::Share(first.actor), ..element.clone() }.to_key();
+        let record = plan.record(&key)?;
+        if is_visible(&record, plan.time())
+            && reversal::counts(&record, first.seq, offset, is_alone)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

@@ -119,6 +119,8 @@ impl Cleaner {
         let budget = self.config.change_log_bytes / LOG_BYTES_PER_RESULT;
         let (progress, unstable) = (RefCell::new(BTreeMap::new()), Cell::new(0));
         let catalog = self.shards.catalog().current();
+        let members = shard.store().members();
+        let ended = members.iter().filter_map(|(region, _)| members.last_ended(region)).collect();
         move |result| {
             let Some(trail) = &result.trail else { return without_trail(result) };
             if !trail.is_addition && result.spread().is_none() {
@@ -133,7 +135,7 @@ impl Cleaner {
                 })
             });
             let Some((stable, closed, frontier)) = &*found else { return false };
-            if result.winner(frontier).is_some() {
+            if result.winner(frontier).is_some() || !result.orphans(frontier, &ended).is_empty() {
                 shard.expect_duplicates();
                 return true;
             }

@@ -1,4 +1,4 @@
-//! Requests that reach a region by a repair.
+//! Requests that reach a region by a repair, or from a region that is then lost.
 
 use tombolo_client::{Client, proto::Rule};
 use tombolo_testing::{
@@ -50,6 +50,24 @@ async fn duplicates_that_meet_by_a_repair_count_once() {
         wait_for_sum(&eu, name, 2150).await;
     }
     assert!(metric(&world.cluster.nodes[1], "tombolo_repair_records_total").await >= 2.0);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_duplicate_of_a_region_that_is_fenced_before_its_reversal_counts_once() {
+    let (mut world, us, eu) = start().await;
+    world.create("hits", Rule::Counter, held_by_all()).await;
+    world.cluster.command("eu", "ctl link pause us").await.succeeds();
+    world.cut("us", "eu");
+    let id = us.next_request_id();
+    for client in [&us, &eu] {
+        client.namespace("hits").add("k", 5).request_id(id).await.unwrap();
+    }
+    world.heal();
+    wait_for_sum(&us, "hits", 10).await;
+    world.cluster.node("eu").stop().await;
+    us.admin().fence_region("eu").await.unwrap();
+    wait_for_sum(&us, "hits", 5).await;
     world.stop().await;
 }
 

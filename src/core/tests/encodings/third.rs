@@ -81,6 +81,7 @@ fn results() -> Sample {
     let additions = vec![OwnAddition { share: 77, seq: 501, amount: -4 }];
     let trail = Some(Trail {
         namespace: NAMESPACE,
+        stands_in: false,
         is_addition: true,
         duplicates: vec![dot(EU, 129)],
         additions,

@@ -1,10 +1,14 @@
-//! Additions that several regions execute, at release level 3.
+//! Additions that several regions execute, from release level 3 on.
 
 use super::*;
 use crate::command::{ChangeResults, ResultsChange, Reverse};
 
 fn regions() -> [Region; 3] {
-    let state = MemoryState { level: crate::level::THIRD, ..MemoryState::default() };
+    regions_at(crate::level::THIRD)
+}
+
+fn regions_at(level: u32) -> [Region; 3] {
+    let state = MemoryState { level, ..MemoryState::default() };
     [1, 2, 3].map(|number| Region { state: state.clone(), ..Region::new(number, Rule::Counter) })
 }
 
@@ -38,6 +42,12 @@ impl Region {
             stable: stable.get(actor(self.number)),
             members: Members::new(),
         }));
+    }
+
+    /// What follows when no region has more writes of `ended`.
+    fn close(&mut self, ended: &Self) {
+        self.state.set_closed(NS, BTreeSet::from([actor(ended.number)]));
+        self.reverse(&VersionVector::new());
     }
 
     fn catch_up(&mut self, from: &Self, by_repair: bool) {
@@ -94,7 +104,78 @@ fn the_results_of_an_interrupted_repair_neither_reverse_nor_answer() {
     assert_eq!(eu.read("k", &[]), [Value::Counter(12)]);
 }
 
+#[test]
+fn the_winner_reverses_what_an_ended_region_has_not() {
+    for by_repair in [false, true] {
+        let [mut us, mut eu, _] = regions_at(crate::level::STAND_INS);
+        us.add_as(1, 5);
+        eu.add_as(1, 5);
+        eu.pull(&us);
+        us.add_as(2, 70);
+        eu.add_as(2, 70);
+        us.catch_up(&eu, by_repair);
+        us.reverse(&VersionVector::new());
+        assert_eq!(us.read("k", &[]), [Value::Counter(145)], "eu can still reverse it");
+        us.close(&eu);
+        us.close(&eu);
+        assert_eq!(us.read("k", &[]), [Value::Counter(75)]);
+    }
+}
+
+#[test]
+fn the_winner_keeps_its_addition_after_the_other_share_has_forgotten_its_reversals() {
+    let [mut us, mut eu, _] = regions_at(crate::level::STAND_INS);
+    for number in 0..100 {
+        us.add_as(number, 1);
+        eu.add_as(number, 1);
+    }
+    eu.pull(&us);
+    eu.reverse(&eu.frontier());
+    us.pull(&eu);
+    us.close(&eu);
+    assert_eq!(us.read("k", &[]), [Value::Counter(100)]);
+}
+
+#[test]
+fn the_winner_keeps_its_addition_if_the_other_one_was_deleted() {
+    let [mut us, mut eu, _] = regions_at(crate::level::STAND_INS);
+    us.add_as(1, 5);
+    eu.add_as(1, 5);
+    eu.mutate(on("k", &[], Action::Clear));
+    eu.add_as(2, 70);
+    us.pull(&eu);
+    us.close(&eu);
+    assert_eq!(us.read("k", &[]), [Value::Counter(75)]);
+}
+
 proptest! {
+    #[test]
+    fn a_request_counts_once_if_the_last_region_ends_at_any_moment(
+        steps in prop::collection::vec((0u8..6, 0usize..3, 0usize..3, 0u64..4), 1..40),
+    ) {
+        let mut regions = regions_at(crate::level::STAND_INS);
+        regions[0].add_as(0, 1);
+        for (kind, at, from, number) in steps {
+            let Ok([region, source]) = regions.get_disjoint_mut([at, from]) else { continue };
+            match kind {
+                0 | 1 => region.catch_up(source, kind == 1),
+                2 => region.reverse(&VersionVector::new()),
+                _ => region.add_as(number, 1 << (4 * number)),
+            }
+        }
+        let [us, eu, ap] = &mut regions;
+        for _ in 0..3 {
+            us.catch_up(eu, false);
+            eu.catch_up(us, false);
+            us.close(ap);
+            eu.close(ap);
+        }
+        let applied = us.state.requests.iter().filter(|(_, result)| !result.is_early(&us.frontier()));
+        let sum = applied.map(|(request, _)| 1 << (4 * request.number)).sum();
+        prop_assert_eq!(us.read("k", &[]), [Value::Counter(sum)]);
+        prop_assert_eq!(eu.read("k", &[]), [Value::Counter(sum)]);
+    }
+
     #[test]
     fn a_request_counts_once_by_any_path(
         steps in prop::collection::vec((0u8..7, 0usize..3, 0usize..3, 0u64..4), 1..40),
