@@ -5,25 +5,14 @@
 
 use tokio::time::Instant;
 use tombolo_core::{
-    Member, MemberState, NamespaceId,
+    Actor, Member, MemberState, NamespaceId,
     catalog::Region,
     level,
-    members::{Decision, RESTORED_INCARNATION_MIN, following, random_incarnation},
+    members::{Decision, following, random_incarnation},
 };
 use tombolo_shard::{Consistency, ShardError};
 
 use super::{CatalogError, CatalogWriter};
-
-/// Incarnations are chosen by the clock only below this one. Ordinary recoveries need the rest of the history's numbers.
-const TIMED_INCARNATION_MAX: u32 = RESTORED_INCARNATION_MIN / 8 * 3;
-
-/// The incarnation after `ended`, within the same history. Only the time differs between two recoveries of one image.
-fn timed_incarnation(ended: u32, seconds: u64) -> u32 {
-    // Each choice takes two numbers, and half of the numbers stay free.
-    let choices = TIMED_INCARNATION_MAX.saturating_sub(ended) / 4;
-    let skipped = seconds.checked_rem(choices.into()).unwrap_or(0);
-    (0..skipped).fold(following(ended), |next, _| following(next))
-}
 
 /// Why a region recovers itself.
 #[derive(Clone, Copy)]
@@ -182,10 +171,18 @@ impl CatalogWriter {
             regions.iter().all(|region| region.member().state != MemberState::Fenced);
         let random = random_incarnation(ended, rand::random()).filter(|_| begins_history);
         Ok(random.unwrap_or_else(|| match cause {
-            Cause::Operator => timed_incarnation(ended, self.shards.clock().wall_us() / 1_000_000),
-            // The fences of the survivors have this one.
+            Cause::Operator => following(self.skip_incarnations(ended)),
+            // Its forced entries have skipped, and the fences of the survivors have this one.
             Cause::ForcedRecovery => following(ended),
         }))
+    }
+
+    /// The incarnation that a region must regard as ended, instead of `ended`, before it recovers itself beside a fenced one.
+    pub fn skip_incarnations(&self, ended: u32) -> u32 {
+        let topology = self.shards.topology();
+        let ended = Actor { region: topology.region, incarnation: ended };
+        let written = self.shards.catalog_shard().frontier(NamespaceId::CATALOG);
+        ended.skipped_by_time(&written, self.shards.clock().wall_us() / 1_000_000)
     }
 
     /// The regions, with the decisions that only the log of the catalog's shard has, and this one as `own`.
@@ -201,24 +198,5 @@ impl CatalogWriter {
             region.clone().with_decision(member, &topology.key)
         };
         topology.regions().iter().map(as_recorded).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    #[test]
-    fn timed_incarnations_differ_by_the_second_and_leave_room_in_their_history() {
-        let all = BTreeSet::from_iter((0..95).map(|seconds| timed_incarnation(1, seconds)));
-        assert_eq!((all.len(), all.first(), all.last()), (95, Some(&3), Some(&191)));
-        for ended in (1..600).chain([1 << 20]) {
-            for seconds in 0..100 {
-                let (next, least) = (timed_incarnation(ended, seconds), following(ended));
-                assert!((least..=least.max(TIMED_INCARNATION_MAX)).contains(&next));
-            }
-        }
     }
 }

@@ -6,10 +6,34 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Member, MemberState, RESTORED_INCARNATION_MIN};
-use crate::{id::ShardId, lock::fencing};
+use crate::{
+    id::{Actor, ShardId},
+    lock::fencing,
+    vector::VersionVector,
+};
 
 /// A recovery chooses among this part of the numbers that are left, so that several hundred can follow.
 const CHOICE_DIVISOR: u32 = 64;
+
+/// The incarnations of a history that may be skipped. Ordinary recoveries need the rest of its numbers.
+const SKIPPED_MAX: u32 = RESTORED_INCARNATION_MIN / 8 * 3;
+
+impl Actor {
+    /// This or a later incarnation of the same history. Only the time differs between two recoveries of one image.
+    /// `catalog` is the catalog's frontier, which shows where the history began.
+    pub fn skipped_by_time(self, catalog: &VersionVector, seconds: u64) -> u32 {
+        let ended = self.incarnation;
+        let own = catalog.iter().filter(|(actor, _)| actor.is_of_same_restore(self));
+        let earliest = own.map(|(actor, _)| actor.incarnation).fold(ended, u32::min);
+        let first = if ended < RESTORED_INCARNATION_MIN { 0 } else { earliest };
+        // The accounts of bounded counters tell histories apart by the higher bits.
+        let last = first.saturating_add(SKIPPED_MAX).min(ended | (RESTORED_INCARNATION_MIN - 1));
+        // Each choice takes two numbers, and half of the numbers stay free.
+        let choices = last.saturating_sub(ended) / 4;
+        let skipped = seconds.checked_rem(choices.into()).and_then(|rest| u32::try_from(rest).ok());
+        ended + 2 * skipped.unwrap_or(0)
+    }
+}
 
 /// The incarnation after `ended` for the only region of a cluster; `None` if too few are left.
 ///
@@ -98,6 +122,22 @@ mod tests {
         assert_eq!(corrected(fenced, &[member(5, Active)], &[]), Some(member(5, Fenced)));
         for other in [fenced, member(2, Joining), member(u32::MAX, Regressed)] {
             assert_eq!(corrected(fenced, &[other], &[]), None);
+        }
+    }
+
+    #[test]
+    fn skipped_incarnations_differ_by_the_second_and_stay_in_their_history() {
+        let actor = |incarnation| Actor { region: crate::RegionId(1), incarnation };
+        for first in [1, 70 * RESTORED_INCARNATION_MIN + 9] {
+            let catalog: VersionVector = [(actor(1), 5), (actor(first), 5)].into_iter().collect();
+            let choices = (0..95).map(|seconds| actor(first).skipped_by_time(&catalog, seconds));
+            assert_eq!(BTreeSet::from_iter(choices).len(), 95);
+            for (ended, seconds) in
+                (first..first + RESTORED_INCARNATION_MIN / 2).zip((0..100).cycle())
+            {
+                let skipped = actor(ended).skipped_by_time(&catalog, seconds);
+                assert!((ended..=ended.max(first + SKIPPED_MAX)).contains(&skipped));
+            }
         }
     }
 

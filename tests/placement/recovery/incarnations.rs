@@ -83,6 +83,30 @@ async fn an_old_image_skips_the_incarnations_that_its_lost_peer_has_named() {
 mod slow {
     use super::*;
 
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn two_forced_recoveries_of_one_image_beside_a_fenced_region_give_out_different_dots() {
+        let mut cluster = Cluster::start(&[(US, 3), ("eu", 1)], 1).await;
+        cluster.wait_for_placement(US).await;
+        cluster.node("eu").stop().await;
+        cluster.nodes[0].client().await.admin().fence_region("eu").await.unwrap();
+        lose(&mut cluster, &[1, 2]).await;
+        let image = cluster.nodes[0].stop_and_back_up().await;
+        let began = std::time::Instant::now();
+        let mut dots = Vec::new();
+        for later_ms in [0, 40_000] {
+            cluster.nodes[0].start().await;
+            let us = cluster.client(US).await;
+            // The time between the recoveries must not depend on the machine's speed.
+            let elapsed_ms = i64::try_from(began.elapsed().as_millis()).unwrap();
+            cluster.nodes[0].running().clock().set_offset_ms(later_ms - elapsed_ms);
+            us.admin().recover_shards(request(&[2, 3])).await.unwrap();
+            dots.push(us.namespace("default").put("k", "v").await.unwrap().dot);
+            cluster.nodes[0].stop_and_restore(&image).await;
+        }
+        assert_ne!(dots[0], dots[1]);
+        cluster.stop().await;
+    }
+
     /// With a fenced peer, the incarnations are not random.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_lagging_survivor_skips_the_incarnation_of_the_first_forced_recovery() {

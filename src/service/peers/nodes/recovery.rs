@@ -15,7 +15,9 @@ use std::{
 use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout_at};
 use tombolo_core::{
-    Command, HybridTime, Member, MemberState, NodeId, ShardId, level,
+    Command, HybridTime, Member, MemberState, NodeId, ShardId,
+    catalog::Region,
+    level,
     members::following,
     roster::{Roster, list},
 };
@@ -290,6 +292,7 @@ impl Recovery<'_> {
         waits_for: &mut String,
     ) -> Result<u64, Status> {
         let topology = self.nodes.gateway.topology();
+        let mut incarnation = 1;
         loop {
             // After the fence, no lost node changes a survivor's log any more.
             let reports = self.ask_all(Some(Step::Fence(fence.clone()))).await?;
@@ -297,7 +300,10 @@ impl Recovery<'_> {
             self.check_empty(&plan)?;
             // The incarnation that the forced entries end.
             let known = reports.values().map(|node| node.incarnation.max(node.fenced_incarnation));
-            let incarnation = known.max().unwrap_or(1);
+            incarnation = known.fold(incarnation, u32::max);
+            if forced.is_empty() && !plan.choices.is_empty() && self.has_only_fenced_peers() {
+                incarnation = self.nodes.gateway.catalog().skip_incarnations(incarnation);
+            }
             // A log with only a first host's entry also ends with the node 0, and may stay so after a split.
             let is_applied = |it: &internal::Survivor| {
                 it.last.is_none_or(|last| last.node != 0 || last.index == 0)
@@ -329,6 +335,16 @@ impl Recovery<'_> {
                 result.map_or_else(|it| format!("{step}: {}", it.message()), |()| step.to_owned());
             sleep(ROUND_PAUSE).await;
         }
+    }
+
+    /// Whether the region will recover itself within its present history.
+    fn has_only_fenced_peers(&self) -> bool {
+        let topology = self.nodes.gateway.topology();
+        let is_fenced = |region: &Region| region.member().state == MemberState::Fenced;
+        // Earlier levels make the numbers of locks from incarnations.
+        level::LOCK_COUNTERS <= self.nodes.gateway.shards().roster().level
+            && topology.peers().is_empty()
+            && topology.regions().iter().any(is_fenced)
     }
 
     /// Succeeds when all shards have leaders, and accept writes unless another region must decide that.
