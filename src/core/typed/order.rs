@@ -8,8 +8,8 @@ use crate::level;
 pub(crate) enum ExtremeOrder {
     /// Byte by byte.
     Bytes,
-    /// Two whole numbers by their value, and all else byte by byte. For values of one length, both orders agree, so
-    /// every encoding with a fixed width keeps its order.
+    /// Two decimal numbers by their value, and all else byte by byte. For digits of one length, both orders agree, so
+    /// every encoding with a fixed width keeps its order, or is [refused](Self::misjudges).
     Numbers,
 }
 
@@ -22,24 +22,28 @@ impl ExtremeOrder {
     pub(crate) fn compare(self, left: &[u8], right: &[u8]) -> Ordering {
         match (self, whole_number(left), whole_number(right)) {
             (Self::Numbers, Some(first), Some(second)) => (first, left).cmp(&(second, right)),
-            _ => left.cmp(right),
+            (Self::Numbers, ..) => by_value(left, right).then_with(|| left.cmp(right)),
+            (Self::Bytes, ..) => left.cmp(right),
         }
     }
 
-    /// Whether a write must not compare these values. Either they are numbers that this order gets wrong, because of a
-    /// sign or a fraction; comparing those by value would silently reorder binary values that only look like numbers.
-    /// Or only one is a whole number, and their lengths contradict their bytes, which allows cycles such as 9, 10, 1a, 9.
+    /// Whether a write must not compare these values. Either a sign or a fraction contradicts their bytes; they may then be
+    /// binary values that only look like numbers. Or only one is a whole number, and their lengths contradict their bytes,
+    /// which allows cycles such as 9, 10, 1a, 9.
     pub(crate) fn misjudges(self, left: &[u8], right: &[u8]) -> bool {
-        let order = self.compare(left, right);
-        let contradicts = |other: Ordering| other.is_ne() && other != order;
-        let by_value = decimal(left)
-            .zip(decimal(right))
-            .and_then(|(first, second)| first.partial_cmp(&second));
-        let is_mixed = whole_number(left).is_some() != whole_number(right).is_some();
+        let contradicts = |other: Ordering| other.is_ne() && other != left.cmp(right);
+        let wholes = [left, right].into_iter().filter_map(whole_number).count();
         self == Self::Numbers
-            && (by_value.is_some_and(contradicts)
-                || (is_mixed && contradicts(left.len().cmp(&right.len()))))
+            && wholes < 2
+            && (contradicts(by_value(left, right))
+                || (wholes == 1 && contradicts(left.len().cmp(&right.len()))))
     }
+}
+
+/// Equal unless both are decimal numbers.
+fn by_value(left: &[u8], right: &[u8]) -> Ordering {
+    let both = decimal(left).zip(decimal(right));
+    both.and_then(|(first, second)| first.partial_cmp(&second)).unwrap_or(Ordering::Equal)
 }
 
 /// The length and the digits without leading zeros, if there are only digits.
@@ -73,6 +77,8 @@ mod tests {
     fn signs_and_fractions_are_misjudged_unless_their_bytes_agree() {
         let order = ExtremeOrder::Numbers;
         assert!(order.misjudges(b"-1", b"-2") && order.misjudges(b"9.5", b"10"));
+        // Two regions can write them concurrently.
+        assert!(order.compare(b"-2", b"-1").is_lt() && order.compare(b"9.5", b"10.2").is_lt());
         assert!(!order.misjudges(b"09.5", b"10.0"));
         assert!(order.misjudges(b"9", b"1a") && order.misjudges(b"1a", b"9"), "no cycle");
         assert!(!order.misjudges(b"2026-09-01", b"2026-10-01"));
