@@ -147,14 +147,15 @@ async fn a_detached_copy_accepts_neither_the_certificates_nor_the_tokens_of_its_
         let create = format!("cert create --cluster {cluster} --region us:1 --user admin");
         tombolo(&create).words("--out").arg(cluster).dir(&dir).await.succeeds();
     }
-    let start = |cluster: &str, more: &[&str]| {
+    let start_in = |data: &str, cluster: &str, more: &[&str]| {
         let files = [("ca", "ca.crt"), ("cert", "node-1.us.crt"), ("key", "node-1.us.key")];
         let certs = dir.path().join(cluster);
         let tls = files.map(|(key, name)| format!("tls.{key}={}", certs.join(name).display()));
         let mut settings = Vec::from_iter(tls.iter().map(String::as_str));
         settings.extend(["access.admins=[\"admin\"]", "shards=1"].iter().chain(more));
-        elsewhere(&dir.path().join("data"), &settings)
+        elsewhere(&dir.path().join(data), &settings)
     };
+    let start = |cluster: &str, more: &[&str]| start_in("data", cluster, more);
     let call = |server: &Server, cluster: &str, line: &str| {
         let tls = format!("--ca {cluster}/ca.crt --server-name us.{cluster}.tombolo.internal");
         server.command(line).words(&tls).words("--timeout 60s").dir(&dir)
@@ -174,12 +175,14 @@ async fn a_detached_copy_accepts_neither_the_certificates_nor_the_tokens_of_its_
     }
     let inherited = as_admin(&original, "shop", create_token).await.succeeds();
     as_admin(&original, "shop", "put k v").await.succeeds();
+    as_admin(&original, "shop", "backup create backups").await.succeeds();
     wait_for_address(&original).await;
     original.kill().await;
 
     let refusal = start("shop", &["detach_as=staging"]).failure().await;
     assert!(refusal.contains("a copy needs certificates of its own"), "{refusal}");
-    let mut copy = start("staging", &["detach_as=staging", "tls.domain=staging.tombolo.internal"]);
+    let detached = ["detach_as=staging", "tls.domain=staging.tombolo.internal"];
+    let mut copy = start("staging", &detached);
     copy.process.wait_for_output("this copy is now a cluster of its own").await;
     let own = as_admin(&copy, "staging", create_token).await.succeeds();
     copy.restart().await;
@@ -188,6 +191,14 @@ async fn a_detached_copy_accepts_neither_the_certificates_nor_the_tokens_of_its_
         |token: &str| call(&copy, "staging", "get k -o raw").env("TOMBOLO_TOKEN", token.trim());
     get(&own).await.shows("v");
     let refusal = get(&inherited).await.text();
+    assert!(refusal.contains("revoked"), "{refusal}");
+
+    let restored = start_in("empty", "staging", &detached);
+    restored.process.wait_for_output("node started").await;
+    as_admin(&restored, "staging", "backup restore backups").await.succeeds();
+    as_admin(&restored, "staging", "get k -o raw").await.shows("v");
+    let get = call(&restored, "staging", "get k -o raw").env("TOMBOLO_TOKEN", inherited.trim());
+    let refusal = get.await.text();
     assert!(refusal.contains("revoked"), "{refusal}");
 }
 

@@ -38,7 +38,8 @@ pub(super) async fn restore_region(
     let admin = client.admin();
     let regions = admin.list_regions().await?.regions;
     let has_peers = regions.iter().any(|region| !region.local);
-    check_cluster(&client.cluster().await?, summary, has_peers)?;
+    let cluster = client.cluster().await?;
+    check_cluster(&cluster, summary, has_peers)?;
     let local = regions.into_iter().find(|region| region.local).unwrap_or_default();
     let region = RegionId(u16::try_from(local.number).unwrap_or(u16::MAX));
     let (mut indexes, mut used, stored) = (Vec::new(), BTreeSet::new(), summary.shard_map());
@@ -135,6 +136,13 @@ pub(super) async fn restore_region(
     for shard in order {
         admin.import_part(v1::ImportShardRequest { shard, ..finish.clone() }).await?;
     }
+    if has_changed && cluster.detached && cluster.cluster_id != summary.cluster_id {
+        revoke_tokens(client).await.map_err(|error| {
+            let place = "the backup is restored, but the original's access tokens still work in this copy: \
+                         revoke those that `tombolo ctl access token list` shows";
+            Failure::Client { place: place.to_owned(), error }
+        })?;
+    }
     let name = &local.name;
     for note in plan.notes.iter().filter(|_| has_changed) {
         writeln!(io.err, "{}", printable(note))?;
@@ -156,6 +164,16 @@ pub(super) async fn restore_region(
     }
     // With peers, the region copies what the backup lacks.
     Ok(if !has_peers && super::policies::is_incomplete(summary) { Exit::Other } else { Exit::Ok })
+}
+
+/// After a restore, all tokens are those of the backup.
+async fn revoke_tokens(client: &Client) -> Result<(), tombolo_client::Error> {
+    let admin = client.admin();
+    // Also those of a disabled owner, who may be enabled again.
+    for token in admin.list_tokens(None).await? {
+        admin.revoke_token(token.id).await?;
+    }
+    Ok(())
 }
 
 fn check_cluster(

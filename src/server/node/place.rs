@@ -70,6 +70,7 @@ pub(super) fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topolog
         placement: config.placement.clone(),
         other_addresses: others.chain(config.join_at.clone()).collect(),
         found_original: std::sync::OnceLock::new(),
+        is_detached: config.detach_as.is_some(),
         original_addresses: detach::original_addresses(config).unwrap_or_default(),
         splits: tombolo_shard::catalog::KnownSplits::new(config.shards),
         regions: Regions::new(

@@ -156,6 +156,7 @@ impl ClusterApi {
             founding_id: roster.founding_id().unwrap_or_default(),
             incarnation: self.gateway.shards().catalog_shard().own_member().incarnation,
             data_on_disk: self.data_on_disk,
+            detached: topology.is_detached,
         }
     }
 
@@ -322,7 +323,9 @@ impl ClusterService for ClusterApi {
         let caller = self.gateway.access().caller(request.extensions());
         // Every client makes this call, and the problem of a key may quote a key service.
         if caller.check_needs(Needs::One(Verb::Observe)).is_err() {
-            cluster.nodes.iter_mut().for_each(|node| node.encryption = None);
+            for keys in cluster.nodes.iter_mut().filter_map(|node| node.encryption.as_mut()) {
+                *keys = pb::NodeEncryption { encrypted: keys.encrypted, ..Default::default() };
+            }
         }
         Ok(Response::new(cluster))
     }

@@ -342,6 +342,7 @@ mod tests {
             joins: false,
             process: 1,
             found_original: std::sync::OnceLock::new(),
+            is_detached: false,
             original_addresses: Vec::new(),
             node: NodeId(1),
             level: 1,

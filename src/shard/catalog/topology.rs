@@ -295,6 +295,8 @@ pub struct Topology {
     /// Raft addresses at which other nodes of this region may be, if they have left those in the
     /// roster.
     pub other_addresses: Vec<String>,
+    /// Whether this node has the setting `detach_as`.
+    pub is_detached: bool,
     /// In a detached copy: the Raft addresses of the original's nodes.
     pub original_addresses: Vec<String>,
     /// In a copy that is not detached: the Raft address at which the region has found the original.
