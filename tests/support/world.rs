@@ -108,6 +108,7 @@ impl World {
             namespace: Some(described(name, policy)),
             erase: true,
             move_home: true,
+            keep_deadlines: true,
             stepwise: true,
             ..Default::default()
         };

@@ -59,6 +59,29 @@ fn run(world: &World, line: &str) -> Invocation {
     world.cluster.command("us", line)
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_maximum_that_stored_values_may_outlive_needs_a_confirmation() {
+    let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+    world.create("logins", pb::Rule::Lww, held_by_all()).await;
+    let limit = async |hours: u32, keep_deadlines| {
+        let policy = Some(with_ttls(None, Some(hours * HOUR)));
+        let namespace = Some(pb::Namespace { name: "logins".into(), policy, ..Default::default() });
+        let request =
+            pb::UpdateNamespaceRequest { namespace, keep_deadlines, ..Default::default() };
+        let reply = world.client("us").admin().update_namespace(request).await;
+        world.wait_finished("logins").await;
+        reply
+    };
+    limit(3, false).await.expect("nothing is stored");
+    world.client("eu").namespace("logins").put("k", "v").await.unwrap();
+    limit(4, false).await.expect("no value outlives a higher maximum");
+    assert!(
+        refusal(limit(2, false).await, "POLICY_INVALID").to_string().contains("keep_deadlines")
+    );
+    limit(2, true).await.unwrap();
+    world.stop().await;
+}
+
 /// With `default_ttl`, values, set entries and counters expire in all regions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_set_entries_and_counters_expire_in_all_regions() {

@@ -79,6 +79,7 @@ impl TargetNamespace {
         let request = v1::UpdateNamespaceRequest {
             namespace: Some(namespace),
             restores_schema: true,
+            keep_deadlines: true,
             ..Default::default()
         };
         while let Err(error) = client.admin().update_namespace(request.clone()).await {

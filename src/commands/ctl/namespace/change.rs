@@ -3,7 +3,7 @@
 use std::{io::Write as _, time::Duration};
 
 use tombolo_client::{Admin, Client, Error, proto as v1};
-use tombolo_text::printable;
+use tombolo_text::{Warning, printable};
 
 use super::show::Outcome;
 use crate::connection::Connection;
@@ -182,6 +182,8 @@ impl<'a> Changer<'a> {
                 erase: consent.erase,
                 move_home: consent.move_home,
                 drop_indexes: consent.drop_indexes,
+                // `Consent::check` has read the deadlines.
+                keep_deadlines: true,
                 stepwise: self.options.wait,
                 ..Default::default()
             };
@@ -378,7 +380,7 @@ fn one_step(is_change: bool, step: String, warning: &str) -> v1::PolicyPlan {
 
 pub(crate) fn print_warnings(plan: &v1::PolicyPlan, io: &mut Io) -> Result<(), Failure> {
     for warning in &plan.warnings {
-        writeln!(io.err, "warning: {}", printable(warning))?;
+        writeln!(io.err, "{}", Warning::Finding.of(warning))?;
     }
     Ok(())
 }

@@ -9,13 +9,14 @@ use tombolo_core::{
     NamespaceId, Rule,
     catalog::Namespace,
     level,
-    policy::{Author, Consent, NamespacePolicy, Wanted},
+    policy::{Author, Consent, NamespacePolicy, Settings, Wanted},
 };
 use tombolo_edge::{
     access::Caller,
     audit::note_namespace,
     convert::{decode_region, decode_request_id},
     gateway::CallOptions,
+    reason::Reason,
 };
 use tombolo_proto::v1 as pb;
 use tonic::Status;
@@ -100,6 +101,32 @@ impl NamespaceApi {
         self.gateway.require_level(level::TYPED_TTL, "a document's time to live", deadline).await
     }
 
+    /// Refuses a `max_ttl` that stored values may outlive. A holder that does not answer may have such values.
+    async fn check_max_ttl(
+        &self,
+        namespace: &Namespace,
+        present: &Settings,
+        wanted: &Settings,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let limit_ms = wanted.retention.max_ttl_ms;
+        if limit_ms == 0 || (1..=limit_ms).contains(&present.retention.max_ttl_ms) {
+            return Ok(());
+        }
+        let holders = present.holders(&self.gateway.topology().regions());
+        let answers =
+            plan::describe_all(self.values.regions(), namespace.id, &holders, deadline).await;
+        if answers.values().filter(|answer| answer.applied.is_empty()).count() == holders.len() {
+            return Ok(());
+        }
+        let text = format!(
+            "stored values of `{}` keep their deadlines, and can outlive the new `max_ttl`; shorten them \
+             with a touch if they must not, and confirm with `keep_deadlines`",
+            namespace.name
+        );
+        Err(Reason::PolicyInvalid.status(text, &[]))
+    }
+
     pub(super) async fn update(
         &self,
         call: &CallOptions,
@@ -140,6 +167,10 @@ impl NamespaceApi {
                     call.deadline,
                 )
                 .await?;
+                if !is_dry && !message.keep_deadlines {
+                    let settings = &present.version.settings;
+                    self.check_max_ttl(namespace, settings, &goal.settings, call.deadline).await?;
+                }
             }
             let files = Files::of_request(&self.values, new, &paths, call.deadline).await?;
             if !message.restores_schema {

@@ -84,7 +84,7 @@ pub(super) async fn of_creation(
     pb::PolicyPlan { warnings, ..Default::default() }
 }
 
-async fn describe_all(
+pub(super) async fn describe_all(
     calls: &RegionCalls,
     namespace: NamespaceId,
     regions: &BTreeSet<RegionId>,
