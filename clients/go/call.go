@@ -23,7 +23,9 @@ const minWriteTime = 100 * time.Millisecond
 // attempts is the state of one call, or of a stream since it last made progress.
 type attempts struct {
 	// Nil for a client of one region.
-	trip     *trip
+	trip *trip
+	// Nil for a client of several regions, and for a request without keys.
+	holder   *holderCheck
 	nodes    *nodes
 	previous *node
 	patience time.Duration
@@ -35,7 +37,7 @@ type attempts struct {
 
 func (c *Client) newAttempts(request proto.Message) attempts {
 	return attempts{
-		trip: c.regions.newTrip(request), nodes: c.nodes, patience: c.firstPatience(),
+		trip: c.regions.newTrip(request), holder: c.newHolderCheck(request), nodes: c.nodes, patience: c.firstPatience(),
 		pauses: pauses{first: 20 * time.Millisecond, last: time.Second}, repeats: repeats{budget: &c.budget},
 	}
 }
@@ -60,6 +62,10 @@ func (a *attempts) acquire(ctx context.Context) *connection {
 		} else if ctx.Err() == nil {
 			return nil
 		}
+	}
+	if err := a.holder.confirm(ctx); err != nil {
+		a.record(failure{Error: err})
+		return nil
 	}
 	if err := ctx.Err(); err != nil {
 		if context.Cause(ctx) == context.DeadlineExceeded {
@@ -96,6 +102,7 @@ func (a *attempts) failed(ctx context.Context, f failure) bool {
 		f.Message = a.previous.address + ": " + f.Message
 	}
 	a.record(f)
+	a.holder.failed(f)
 	if f.retry && ctx.Err() == nil && (!f.waited || f.Reason == "" || f.Reason == "DEADLINE") {
 		a.nodes.markFailed(a.previous)
 	}
@@ -146,14 +153,22 @@ func (c *Client) call(ctx context.Context, method string, request, reply proto.M
 	minTime := min(minWriteTime, time.Until(deadline)/10)
 	a := c.newAttempts(request)
 	defer a.trip.endWrite()
-	for {
+	for isRetry := false; ; isRetry = true {
 		conn := a.acquire(ctx)
 		if conn == nil {
 			return a.trip.conclude(a.err)
 		}
+		if err := refuseLateRepeat(request); err != nil && isRetry {
+			a.nodes.release(conn)
+			a.record(failure{Error: err})
+			return a.err
+		}
 		begun := time.Now()
 		f := a.attempt(ctx, conn, method, request, reply)
 		switch {
+		case f != nil && isHolderQuestion(request) && f.Reason == "REGION_SEEDING":
+			// Only a holder seeds, and its other shards may serve already.
+			return nil
 		case f != nil:
 		// Within this call, which knows whether an earlier attempt may have been applied.
 		case keepsWaiting(request, reply, deadline):

@@ -276,6 +276,7 @@ func TestSharedCallsAreRepeatedWithTheirIDsWhenTheStreamBreaks(t *testing.T) {
 		state = conn.GetState()
 	}
 	conn.shared.running.Add(1)
+	client.held.confirmed.Store("default", true)
 
 	ok(t, client.Namespace("default").Put(ctx, "k", nil))
 	first := <-ids

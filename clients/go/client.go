@@ -57,6 +57,7 @@ type Client struct {
 	// The name of the region of nodes, once a lock has needed it.
 	regionName atomic.Pointer[string]
 
+	held    heldNamespaces
 	ids     requestIDs
 	budget  budget
 	timeout time.Duration

@@ -38,6 +38,7 @@ const (
 	ErrConflictMoved       Reason = "CONFLICT_MOVED"
 	ErrLockHeld            Reason = "LOCK_HELD"
 	ErrLockLost            Reason = "LOCK_LOST"
+	ErrRequestIDTooOld     Reason = "REQUEST_ID_TOO_OLD"
 	ErrTypeMismatch        Reason = "TYPE_MISMATCH"
 	ErrSessionTokenInvalid Reason = "SESSION_TOKEN_INVALID"
 	ErrSeenWritesLost      Reason = "SEEN_WRITES_LOST"

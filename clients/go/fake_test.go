@@ -44,8 +44,11 @@ func connect(t *testing.T, config Config) *Client {
 func fake(t *testing.T, handler func(grpc.ServerStream) error) *Namespace {
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
 	server := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
-		if method, _ := grpc.MethodFromServerStream(stream); method == pb.KvService_Multiplex_FullMethodName {
+		switch method, _ := grpc.MethodFromServerStream(stream); method {
+		case pb.KvService_Multiplex_FullMethodName:
 			return status.Error(codes.Unimplemented, "")
+		case pb.KvService_AwaitReplication_FullMethodName:
+			return stream.SendMsg(&pb.AwaitReplicationResponse{})
 		}
 		return handler(stream)
 	}))

@@ -2,7 +2,6 @@ package tombolo
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 
@@ -65,7 +64,8 @@ func (e Entry) Bytes() ([]byte, error) {
 	return value.GetData(), err
 }
 
-// JSON decodes the value into target. It fails like [Entry.Typed].
+// JSON decodes the value into target. It fails like [Entry.Typed]. In an any, a number is a float64, or a json.Number if
+// a float64 would round it.
 func (e Entry) JSON(target any) error {
 	data, err := e.Bytes()
 	return decode(e.Key, data, err, target)
@@ -75,7 +75,7 @@ func decode(key string, data []byte, err error, target any) error {
 	if err != nil {
 		return err
 	}
-	if err := json.Unmarshal(data, target); err != nil {
+	if err := unmarshalExactly(data, target); err != nil {
 		return fmt.Errorf("tombolo: the value of the key %q: %w", key, err)
 	}
 	return nil

@@ -100,8 +100,7 @@ func (j *job[T]) wait(ctx context.Context) (result T, isDone bool) {
 	}
 }
 
-// Region returns a client for only one of the [Config.Regions]. It shares the connections of this one, and sends keys
-// without reading policies.
+// Region returns a client for only one of the [Config.Regions]. It shares the connections of this one.
 func (c *Client) Region(name string) (*Client, error) {
 	if c.regions != nil {
 		if at := slices.IndexFunc(c.regions.all, func(r *region) bool { return r.name == name }); at >= 0 {

@@ -115,7 +115,14 @@ func (n *Namespace) Commit(ctx context.Context, writes []Write, options ...Optio
 	request.RequestId = id.proto()
 
 	reply := &pb.CommitResponse{}
-	if err := n.call(ctx, pb.KvService_Commit_FullMethodName, request, &request.SessionToken, reply); err != nil {
+	var err *Error
+	if o.id != nil {
+		err = refuseLateRepeat(request)
+	}
+	if err == nil {
+		err = n.call(ctx, pb.KvService_Commit_FullMethodName, request, &request.SessionToken, reply)
+	}
+	if err != nil {
 		if len(writes) == 0 {
 			return nil, err.ofRead()
 		}

@@ -58,7 +58,14 @@ class ScriptedNode:
         self.scripts: dict[str, Sequence[Failure]] = {}
         self.request_ids: dict[str, list[str]] = defaultdict(list)
         """By key, one for each attempt. Those of reads are empty."""
+        self.holder_script: list[Failure] = []
+        """The next answers to the question whether the region holds a namespace. After them, it does."""
+        self.holder_questions = 0
         self._stopped = threading.Event()
+
+    def answer_holder_question(self) -> Failure | None:
+        self.holder_questions += 1
+        return self.holder_script.pop(0) if self.holder_script else None
 
     def attempt(self, key: bytes, request_id: str) -> Failure | None:
         script, attempts = self.scripts[key.decode()], self.request_ids[key.decode()]
@@ -97,15 +104,23 @@ def _grpc_keys(node: ScriptedNode) -> Any:
         def handle(encoded: bytes, context: Any) -> Any:
             request = request_type.FromString(encoded)
             key = request.writes[0].key if request_type is kv_pb2.CommitRequest else request.key
-            if failure := node.attempt(key, str(getattr(request, "request_id", ""))):
+            named = getattr(request, "request_id", None)
+            if failure := node.attempt(key, f"{named.client}-{named.number}" if named and named.client else ""):
                 _abort(context, failure)
             return reply.SerializeToString()
 
         return grpc.unary_unary_rpc_method_handler(handle)
 
+    def confirm_holder(_: bytes, context: Any) -> bytes:
+        if failure := node.answer_holder_question():
+            _abort(context, failure)
+        return b""
+
     methods = {
+        "AwaitReplication": grpc.unary_unary_rpc_method_handler(confirm_holder),
         "Get": method(kv_pb2.GetRequest, kv_pb2.GetResponse()),
         "Put": method(kv_pb2.PutRequest, ParseDict({"dot": _DOT}, kv_pb2.PutResponse())),
+        "Mutate": method(kv_pb2.MutateRequest, ParseDict({"dot": _DOT}, kv_pb2.MutateResponse())),
         "Commit": method(kv_pb2.CommitRequest, ParseDict(_COMMITTED, kv_pb2.CommitResponse())),
         "Query": grpc.unary_stream_rpc_method_handler(lambda _, call: call.abort(grpc.StatusCode.UNIMPLEMENTED, "")),
     }
@@ -133,7 +148,7 @@ class _HttpServer(ThreadingHTTPServer):
 
 
 class _HttpHandler(BaseHTTPRequestHandler):
-    """Serves `:commit` and `:batchGet`."""
+    """Serves `:commit`, `:batchGet` and `:awaitReplication`."""
 
     server: _HttpServer
 
@@ -142,9 +157,12 @@ class _HttpHandler(BaseHTTPRequestHandler):
         failure: Failure | None
         if self.path.partition("?")[0].endswith(":query"):
             failure = Failure("NOT_FOUND", "ROUTE_NOT_FOUND", {"retry": "never"})
+        elif ":awaitReplication" in self.path:
+            failure = self.server.node.answer_holder_question()
+            reply: dict[str, Any] = {}
         elif "writes" in request:
             key = base64.urlsafe_b64decode(request["writes"][0]["keyBase64"] + "==")
-            failure = self.server.node.attempt(key, str(request["requestId"]))
+            failure = self.server.node.attempt(key, "{client}-{number}".format_map(request["requestId"]))
             reply = _COMMITTED
         else:
             key = base64.urlsafe_b64decode(request["keysBase64"][0] + "==")

@@ -1,5 +1,6 @@
 """What clients make of each error that a server can send."""
 
+import random
 import re
 import time
 from collections.abc import Iterator
@@ -174,3 +175,66 @@ def test_refused_calls_are_repeated_only_within_the_budget(driver: Driver, scrip
     repeats = sum(map(len, scripted.request_ids.values())) - len(keys)
     assert repeats <= 100 + 10 * (time.monotonic() - begun)
     assert "OVERLOADED" in {error.reason for error in errors}
+
+
+def generated_id(age: int) -> str:
+    return f"{random.getrandbits(63) | 1 << 52}-{1 << 63 | (int(time.time()) - age) << 24}"
+
+
+def test_generated_ids_grow_and_carry_their_time(driver: Driver, scripted: ScriptedNode) -> None:
+    db = driver.connect(scripted.endpoints)
+    scripted.scripts = dict.fromkeys("abc", ())
+    begun = int(time.time())
+    for key in "abc":
+        db("put", key=key)
+    numbers = [int(scripted.request_ids[key][0].split("-")[1]) for key in "abc"]
+    assert 1 << 63 | begun << 24 <= numbers[0] < numbers[1] < numbers[2] < 1 << 63 | (int(time.time()) + 1) << 24
+
+
+def test_a_repeat_takes_effect_once_or_is_refused_as_too_old(db: Handle, key: str) -> None:
+    counters = db.namespace("counters")
+    recent = generated_id(400)
+    assert [counters("incr", key=key, amount="1", request_id=recent) for _ in range(2)] == ["1", "1"]
+    error = failure(counters.send("incr", key=key, amount="1", request_id=generated_id(601)))
+    assert (error.reason, error.outcome) == ("REQUEST_ID_TOO_OLD", "unknown")
+    assert "idempotency key" in str(error)
+    assert counters("counter", key=key) == "1"
+
+
+def test_retries_end_when_their_id_becomes_too_old(drivers: list[Driver], scripted: ScriptedNode) -> None:
+    scripted.scripts = {driver.language: [TABLE["OUTCOME_UNKNOWN"].of_write()] * 10_000 for driver in drivers}
+    clients = [driver.connect(scripted.endpoints) for driver in drivers]
+    replies = [db.send("incr", key=db.language, amount="1", request_id=generated_id(598)) for db in clients]
+    assert {(error.reason, error.outcome) for error in map(failure, replies)} == {("REQUEST_ID_TOO_OLD", "unknown")}
+
+
+@pytest.mark.parametrize("reason", ["NOT_HOLDER", "NAMESPACE_NOT_FOUND"])
+def test_keys_go_only_to_a_region_that_holds_them(driver: Driver, scripted: ScriptedNode, reason: str) -> None:
+    db = driver.connect(scripted.endpoints)
+    refusal = TABLE[reason].of_read()
+
+    def expect_refusal(call: str, key: str) -> None:
+        error = failure(db.send(call, key=key, prefix=key, index="by", changes=[[key, 1]]))
+        assert (error.reason, error.outcome) == (reason, "not_applied"), call
+
+    scripted.scripts = {"secret": [], "held": [], "moved": [refusal]}
+    for call in ("put", "get", "delete", "scan", "query", "transaction", "mirror"):
+        scripted.holder_script = [refusal] * 10
+        expect_refusal(call, "secret")
+
+    scripted.holder_script = []
+    db("put", key="held")
+    questions = scripted.holder_questions
+    db("get", key="held")
+    expect_refusal("put", "moved")
+    assert scripted.holder_questions == questions
+
+    scripted.holder_script = [refusal]
+    expect_refusal("put", "secret")
+    assert "secret" not in scripted.request_ids
+
+
+def test_a_holder_serves_the_shards_that_it_has_seeded(driver: Driver, scripted: ScriptedNode) -> None:
+    scripted.holder_script = [TABLE["REGION_SEEDING"].of_read()] * 10_000
+    scripted.scripts = {"seeded": []}
+    assert driver.connect(scripted.endpoints)("get", key="seeded") is None

@@ -49,6 +49,20 @@ def test_calls_go_to_holders_and_homes(driver: Driver, small_demo: Demo, admin: 
     assert db("get", key=key) is None
 
 
+def test_a_client_of_one_region_asks_for_holders_without_other_regions(
+    drivers: list[Driver], small_demo: Demo, admin: tombolo.Client, key: str
+) -> None:
+    in_us = [driver.connect(small_demo.regions["us"]) for driver in drivers]
+    in_eu = [driver.connect(small_demo.regions["eu"]) for driver in drivers]
+    reasons = each(in_eu, lambda db: failure(db.namespace("later").send("get", key=key)).reason)
+    assert set(reasons) == {"NAMESPACE_NOT_FOUND"}
+    admin.create_namespace("later", holders=["eu"], ack_regions=1)
+    admin.namespace("later").put(key, "v")
+    with small_demo.partitioned():
+        assert set(each(in_eu, lambda db: db.namespace("later")("get", key=key))) == {"v"}
+        assert set(each(in_us, lambda db: failure(db.namespace("later").send("put", key=key)).reason)) == {"NOT_HOLDER"}
+
+
 @pytest.mark.parametrize("fault", ["killed", "paused"])
 def test_clients_continue_and_start_without_their_first_region(
     drivers: list[Driver], small_demo: Demo, admin: tombolo.Client, key: str, fault: str

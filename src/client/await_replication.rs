@@ -62,7 +62,7 @@ impl IntoFuture for AwaitReplication {
                 deadline: call.client.deadline(call.deadline),
                 may_wait: true,
             };
-            let trip = call.trip(|| Purpose::Latest(Bytes::new()));
+            let trip = call.trip(|| Purpose::Latest(Bytes::new())).without_keys();
             let reply = call
                 .client
                 .call_on(trip, plan, request, |node, request| {

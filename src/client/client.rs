@@ -13,7 +13,8 @@ use crate::error::{Detail, Error, Result};
 use crate::keyspace::Keyspace;
 use crate::kv::{self, KvRequest, NodeConnection, WriteReply};
 use crate::patience::no_answer;
-use crate::regions::{Regions, Trip};
+use crate::regions::{HeldNamespaces, Regions, Trip};
+use crate::request_id;
 use crate::retry::{
     Classification, Pauses, Safety, Verdict, classify, may_stand, with_proxy_refusal,
 };
@@ -26,7 +27,7 @@ use prost::Message;
 use std::any::Any;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::id::ShardId;
@@ -55,6 +56,7 @@ pub(crate) struct Inner {
     /// With several regions, that of the first.
     pub(crate) router: Arc<Router>,
     pub(crate) regions: Option<Arc<Regions>>,
+    pub(crate) held: HeldNamespaces,
     pub(crate) budget: Budget,
     client_id: u64,
     next_number: AtomicU64,
@@ -106,7 +108,9 @@ impl Client {
         // HTTP takes a smaller number in `Idempotency-Key` for a text.
         let client_id = rand::random::<u64>() | (1 << 52);
         let (budget, next_number) = (Budget::new(), AtomicU64::new(1));
-        Self { inner: Arc::new(Inner { config, router, regions, budget, client_id, next_number }) }
+        let held = HeldNamespaces::default();
+        let inner = Inner { config, router, regions, held, budget, client_id, next_number };
+        Self { inner: Arc::new(inner) }
     }
 
     /// The keys of one namespace. Does not check that the namespace exists.
@@ -140,6 +144,7 @@ impl Client {
 
     /// Returns a new request id for one write. Every write generates its own; pass one explicitly,
     /// with [`crate::Put::request_id`], to be able to repeat the write after an unknown outcome.
+    /// Ten minutes after this call, a write with the id fails with `REQUEST_ID_TOO_OLD`.
     ///
     /// ```no_run
     /// # async fn example(us: tombolo_client::Client, eu: tombolo_client::Client) -> tombolo_client::Result<()> {
@@ -152,7 +157,7 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn next_request_id(&self) -> v1::RequestId {
-        let number = self.inner.next_number.fetch_add(1, Ordering::Relaxed);
+        let number = request_id::next_number(&self.inner.next_number);
         v1::RequestId { client: self.inner.client_id, number }
     }
 
@@ -338,11 +343,14 @@ impl Client {
         let mut full_nodes = Vec::new();
         let mut has_new_token = false;
 
+        trip.check_id(may_have_applied)?;
         let error = loop {
             let chosen = match trip.region(until).await {
                 Ok(chosen) => chosen,
+                Err(error) if may_have_applied => break error.with_unknown_outcome(),
                 Err(error) => break error,
             };
+            trip.check_id(may_have_applied)?;
             let region = chosen.as_ref().unwrap_or(self);
             let router = &region.inner.router;
             if Instant::now() >= until {

@@ -209,7 +209,7 @@ impl Conflicts {
             request_id: Some(self.client.next_request_id()),
             context: context.into_bytes(),
         };
-        let trip = self.trip(Some(Bytes::new()));
+        let trip = self.trip(Some(Bytes::new())).with_id(request.request_id, false);
         let reply = call_any!(self, trip, Safety::Deduplicated, restore_conflict, request)?;
         let token = self.observe(reply.session_token);
         write_outcome(reply.dot, reply.context, token, reply.hybrid_time, reply.revision)
@@ -352,7 +352,7 @@ impl Conflicts {
             choice: Some(choice),
             request_id: Some(self.client.next_request_id()),
         };
-        let trip = self.trip(Some(request.key.clone()));
+        let trip = self.trip(Some(request.key.clone())).with_id(request.request_id, false);
         let reply = call_any!(self, trip, Safety::Deduplicated, resolve_conflict, request)?;
         let token = self.observe(reply.session_token);
         write_outcome(reply.dot, reply.context, token, reply.hybrid_time, reply.revision)

@@ -5,6 +5,7 @@
 //!
 //! Not here: retries, which happen before an error reaches the caller (`retry`).
 
+use crate::request_id::TOO_OLD;
 use crate::types::Dot;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -310,7 +311,7 @@ impl Error {
     /// Whether the same call, with the same request id, may succeed later.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Unavailable { .. } | Self::Deadline { .. } => true,
+            Self::Unavailable { .. } | Self::Deadline { .. } => self.reason() != Some(TOO_OLD),
             Self::Invalid { .. }
             | Self::NotFound { .. }
             | Self::Precondition { .. }

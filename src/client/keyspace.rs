@@ -283,6 +283,7 @@ impl Keyspace {
             deadline: None,
             idempotency_key: None,
             is_in_doubt: false,
+            has_given_id: false,
         }
     }
 }
@@ -298,6 +299,8 @@ pub(crate) struct CallOptions {
     pub(crate) idempotency_key: Option<Arc<str>>,
     /// Of a write: an earlier call may have applied it.
     pub(crate) is_in_doubt: bool,
+    /// Of a write: the caller has passed its request id.
+    pub(crate) has_given_id: bool,
 }
 
 impl CallOptions {
@@ -318,11 +321,11 @@ impl CallOptions {
         let plan = Plan { target, safety, deadline, may_wait: false };
         let session_tokens = vec![token.clone()];
         let request = v1::JoinSessionsRequest { session_tokens, forget_namespace_ids };
-        let reply =
-            self.client.call_on(self.trip(|| Purpose::Read), plan, request, |node, request| {
-                let mut kv = node.kv();
-                async move { kv.join_sessions(request).await }
-            });
+        let trip = self.trip(|| Purpose::Read).without_keys();
+        let reply = self.client.call_on(trip, plan, request, |node, request| {
+            let mut kv = node.kv();
+            async move { kv.join_sessions(request).await }
+        });
         Ok(Box::pin(reply).await?.session_token)
     }
 
@@ -395,6 +398,7 @@ impl CallOptions {
             key: plan.target.key().cloned().unwrap_or_default(),
             is_conditional: body.is_conditional(),
         });
+        let trip = trip.with_id(body.id(), self.has_given_id);
         let mut result = self.client.call_kv(trip, plan, &body).await;
         match (&mut result, &self.session) {
             (Ok(reply), _) => self.observe(&token, reply.session_token()),
@@ -434,6 +438,8 @@ pub(crate) trait WriteRequest {
     /// Whether it is applied only if checks hold.
     fn is_conditional(&self) -> bool;
 
+    fn id(&self) -> Option<v1::RequestId>;
+
     fn set_request_id(&mut self, id: v1::RequestId);
 }
 
@@ -442,6 +448,10 @@ macro_rules! write_request {
         impl WriteRequest for v1::$message {
             fn is_conditional(&self) -> bool {
                 false $(|| !self.$checks.is_empty())?
+            }
+
+            fn id(&self) -> Option<v1::RequestId> {
+                self.request_id
             }
 
             fn set_request_id(&mut self, id: v1::RequestId) {
@@ -516,14 +526,16 @@ macro_rules! write_options {
             }
 
             /// Gives the write an id, so that it can be repeated. The server applies each id once.
+            /// An id that was generated more than ten minutes ago fails with `REQUEST_ID_TOO_OLD`.
             pub fn request_id(mut self, id: tombolo_proto::v1::RequestId) -> Self {
                 self.request.request_id = Some(id);
                 self.call.idempotency_key = None;
+                self.call.has_given_id = true;
                 self
             }
 
             /// Makes the request id from a text that names the write, such as an order number, and from
-            /// the namespace and the first key. For ten minutes, the same write with the same text returns
+            /// the namespace and the first key. For a day, the same write with the same text returns
             /// the first result, in any process. Another write fails with `REQUEST_ID_INVALID`.
             pub fn idempotency_key(mut self, text: impl AsRef<str>) -> Self {
                 self.call.idempotency_key = Some(text.as_ref().into());

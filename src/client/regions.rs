@@ -10,8 +10,10 @@
 //!
 //! Modules: `placement` orders the regions for a call, `policies` reads and caches the policies,
 //! `trip` decides when a call changes its region, and `detour` when calls return to a preferred region.
+//! `holder` protects the keys of a client that has only one region.
 
 mod detour;
+mod holder;
 mod placement;
 mod policies;
 mod trip;
@@ -30,6 +32,7 @@ use tokio::time::{Instant, timeout_at};
 use tombolo_proto::v1;
 
 use detour::Detours;
+pub(crate) use holder::HeldNamespaces;
 pub(crate) use placement::Purpose;
 use policies::Policies;
 pub(crate) use trip::Trip;
@@ -231,7 +234,7 @@ impl Client {
     }
 
     /// Returns a client that uses only one of the regions in [`ClientConfig::regions`], and shares
-    /// the connections of this one. It sends keys without reading policies.
+    /// the connections of this one.
     ///
     /// # Errors
     /// [`Error::Invalid`] if the region is not in the list; otherwise as [`connect`](Self::connect).

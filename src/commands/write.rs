@@ -15,8 +15,8 @@ pub struct WriteOptions {
     /// Wait until this many other regions have applied the write
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub ack_regions: u32,
-    /// Retry a write of unknown outcome; a request id is applied only once (CLIENT-NUMBER, from
-    /// the error message)
+    /// Retry a write of unknown outcome within ten minutes; a request id is applied only once
+    /// (CLIENT-NUMBER, from the error message)
     #[arg(long, value_name = "ID", value_parser = parse_request_id)]
     pub request_id: Option<RequestId>,
     #[command(flatten)]
@@ -71,7 +71,9 @@ impl PendingWrite {
         let applied = matches!(reply, Ok(_) | Err(Error::Deadline { dot: Some(_), .. }));
         let printed = match reply {
             Ok(reply) => print(&reply, io),
-            Err(error) if error.outcome_unknown() => {
+            Err(error)
+                if error.outcome_unknown() && error.reason() != Some("REQUEST_ID_TOO_OLD") =>
+            {
                 Err(Failure::OutcomeUnknown { error, id: self.id })
             }
             Err(error) => Err(Failure::Remote(error)),

@@ -24,7 +24,7 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::reply::{JSON, with_type};
 
-/// The reasons of the errors that this crate creates. The first six are also those of the service.
+/// The reasons of the errors that this crate creates. The first seven are also those of the service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
     RequestInvalid,
@@ -33,6 +33,7 @@ pub(crate) enum Refusal {
     TooManyElements,
     Overloaded,
     Deadline,
+    RequestIdTooOld,
     HttpOff,
     HttpReadOnly,
     HostRefused,
@@ -55,6 +56,7 @@ impl Refusal {
             Self::TooManyElements => ("TOO_MANY_ELEMENTS", Code::FailedPrecondition),
             Self::Overloaded => ("OVERLOADED", Code::ResourceExhausted),
             Self::Deadline => ("DEADLINE", Code::DeadlineExceeded),
+            Self::RequestIdTooOld => ("REQUEST_ID_TOO_OLD", Code::FailedPrecondition),
             Self::HttpOff => ("HTTP_OFF", Code::PermissionDenied),
             Self::HttpReadOnly => ("HTTP_READ_ONLY", Code::PermissionDenied),
             Self::HostRefused => ("HOST_REFUSED", Code::PermissionDenied),
@@ -74,7 +76,7 @@ impl Refusal {
         match self {
             Self::Overloaded | Self::BodyTooSlow => &[(RETRY, SAFE)],
             Self::Deadline => &[(RETRY, SAME_ID), (WRITE, MAY_STAND)],
-            Self::ReplyTooLarge => &[(RETRY, NEVER), (WRITE, MAY_STAND)],
+            Self::ReplyTooLarge | Self::RequestIdTooOld => &[(RETRY, NEVER), (WRITE, MAY_STAND)],
             _ => &[(RETRY, NEVER)],
         }
     }

@@ -174,8 +174,8 @@ impl Input {
         self.add_query(&mut message)
             .and_then(|()| self.add_path(&mut message))
             .and_then(|()| self.add_headers(&mut message))
-            .and_then(|()| self.add_request_id(&mut message))
             .map_err(invalid)?;
+        self.add_request_id(&mut message)?;
         if self.format == Format::Raw && !message.has_field_by_name("element_limit") {
             message.set_field_by_name("all_elements", Value::Bool(true));
         }
@@ -287,15 +287,17 @@ impl Input {
         Ok(())
     }
 
-    fn add_request_id(&self, message: &mut DynamicMessage) -> Result<(), String> {
+    fn add_request_id(&self, message: &mut DynamicMessage) -> Result<(), Status> {
         let Some(field) = &self.route.request.request_id else { return Ok(()) };
-        let id = match self.header(&IDEMPOTENCY_KEY)? {
-            Some(b"") => return Err("the header idempotency-key is empty".to_owned()),
+        let id = match self.header(&IDEMPOTENCY_KEY).map_err(invalid)? {
+            Some(b"") => return Err(invalid("the header idempotency-key is empty")),
             Some(_) if message.has_field(field) => {
-                return Err("Idempotency-Key cannot be combined with `requestId`".to_owned());
+                return Err(invalid("Idempotency-Key cannot be combined with `requestId`"));
             }
             Some(text) => {
-                Some(request_id::of_text(text, message, (self.shared.settings.written_level)()))
+                let id = request_id::of_text(text, message, (self.shared.settings.written_level)());
+                request_id::check_repeatable(id)?;
+                Some(id)
             }
             None if message.has_field(field) => None,
             None => Some(self.shared.request_ids.next()),

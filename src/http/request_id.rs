@@ -1,11 +1,17 @@
 //! The request ids of writes: from `Idempotency-Key`, or new ones.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use prost_reflect::DynamicMessage;
-use tombolo_core::level;
+use tombolo_core::{id::RequestId as CoreRequestId, level};
 use tombolo_proto::v1::RequestId;
+use tonic::Status;
+
+use crate::error::Refusal;
 
 /// A node of release 0.6 keeps the results of this many requests of one client.
 const REQUESTS_PER_CLIENT: u64 = 16_384;
@@ -19,6 +25,7 @@ const RANDOM_CLIENT_MIN: u64 = 1 << 52;
 pub(crate) struct RequestIds {
     first_client: u64,
     count: AtomicU64,
+    unused_number: AtomicU64,
 }
 
 impl RequestIds {
@@ -27,6 +34,7 @@ impl RequestIds {
         Self {
             first_client: rand::random_range(RANDOM_CLIENT_MIN..1 << 63),
             count: AtomicU64::new(0),
+            unused_number: AtomicU64::new(0),
         }
     }
 
@@ -34,16 +42,37 @@ impl RequestIds {
     pub(crate) fn next(&self) -> RequestId {
         let count = self.count.fetch_add(1, Ordering::Relaxed);
         let client = self.first_client + count / REQUESTS_PER_CLIENT;
-        RequestId { client, number: count % REQUESTS_PER_CLIENT + 1 }
+        let first_of_second = CoreRequestId::number_after(0, unix_seconds());
+        self.unused_number.fetch_max(first_of_second, Ordering::Relaxed);
+        RequestId { client, number: self.unused_number.fetch_add(1, Ordering::Relaxed) }
     }
+}
+
+fn unix_seconds() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
+}
+
+/// Fails if the result of an earlier request with this id may be gone.
+pub(crate) fn check_repeatable(RequestId { client, number }: RequestId) -> Result<(), Status> {
+    if !(CoreRequestId { client, number }).is_too_old(unix_seconds()) {
+        return Ok(());
+    }
+    Err(Refusal::RequestIdTooOld.status(
+        "the request id in Idempotency-Key is more than ten minutes old, so a repeat could execute the write \
+         again; read the key instead, and give writes that are repeated so late a text of your own, which \
+         lasts a day",
+    ))
 }
 
 /// The id for the `Idempotency-Key` of a request, in a cluster with the release level `written_level`.
 pub(crate) fn of_text(text: &[u8], request: &DynamicMessage, written_level: u32) -> RequestId {
     // Until then, a repeat may reach a node that knows only the hash of the text alone.
     let has_library_ids = LIBRARY_IDS <= written_level;
-    // The id of a text can have a small client number, but its other number is a hash, too.
-    let is_random = |id: &RequestId| RANDOM_CLIENT_MIN <= id.client.max(id.number);
+    // Neither number of an id is as small as a counter. One of them can be a small hash, but hardly both.
+    let is_random = |id: &RequestId| {
+        CoreRequestId::FIRST_OF_KEYS <= id.client.min(id.number)
+            && RANDOM_CLIENT_MIN <= id.client.max(id.number)
+    };
     let named = parse(text).filter(|id| !has_library_ids || is_random(id));
     named.unwrap_or_else(|| {
         let scoped = if has_library_ids { library_id(text, request) } else { None };
@@ -104,8 +133,15 @@ mod tests {
             RequestId { client: 10_473_278_047_964_947_015, number: 8_684_927_204_806_806_186 };
         assert_eq!(id("order 7"), documented);
         assert_eq!(id("10473278047964947015-8684927204806806186"), documented);
-        assert_eq!(id("7-8684927204806806186"), RequestId { client: 7, ..documented });
-        for text in ["2027-17", "1767877200000-42", "1767877200000000-42"] {
+        let generated = RequestIds::new().next();
+        assert_eq!(id(&format!("{}-{}", generated.client, generated.number)), generated);
+        for text in [
+            "2027-17",
+            "1767877200000-42",
+            "1767877200000000000-42",
+            "42-1767877200000000000",
+            "1767877200000-1767877260000",
+        ] {
             assert_eq!(Some(id(text)), library_id(text.as_bytes(), &put()), "{text}");
         }
     }

@@ -98,13 +98,17 @@ test('typed values change by operations, and a repeated one counts once', async 
   await dialog.getByRole('textbox', { name: 'Value' }).fill('once');
   const apply = async () => {
     const [request] = await Promise.all([page.waitForRequest('**/*:mutate'), button(dialog, 'Apply').click()]);
-    return [request.headers()['idempotency-key'], request.postData()];
+    return request.postData();
   };
   await page.route('**/*:mutate', (route) => route.fetch().then(() => route.fulfill({ status: 504, body: 'from a proxy' })), { times: 1 });
   const first = await apply();
   await shows(dialog.getByRole('alert'), 'It is unknown whether');
   await dialog.getByRole('row', { name: 'register once' }).waitFor();
   assert.equal(await dialog.getByText(/^tombolo mutate/).count(), 0, 'the command cannot name this field');
+  await page.clock.setFixedTime(Date.now() + 660_000);
+  await button(dialog, 'Apply').click();
+  await shows(dialog.getByRole('alert'), /It is unknown whether.*more than ten minutes old/s);
+  await page.clock.setSystemTime(Date.now());
   assert.deepEqual(await apply(), first);
   await dialog.getByRole('alert').waitFor({ state: 'detached' });
   await dialog.getByRole('button', { name: 'Apply', disabled: false }).waitFor();

@@ -65,6 +65,8 @@ def test_an_unknown_outcome_is_repeated_with_its_request_id(demo, connect, key):
     spaces = [db.namespace("default") for db in clients]
     locks = [space.lock(f"{key}{number}", ttl=4, regional=True) for number, space in enumerate(spaces)]
     in_both(lambda lock: lock.acquire(), locks)
+    # Before a client knows that its region holds the namespace, it sends no write.
+    assert in_both(lambda db: db.get_counter(key), clients) == [0, 0]
 
     def unknown(db):
         with pytest.raises(tombolo.OutcomeUnknownError) as raised:

@@ -273,7 +273,7 @@ def test_typed_values_expire_within_the_limits(create):
     users.set_flag("bob", field="flag", ttl=0.2)
     eventually(lambda: users.hgetall("bob") == {"kept": b"v"})
 
-    change(users, max_ttl=HOUR, quota_bytes=10)
+    change(users, max_ttl=HOUR, keep_deadlines=True, quota_bytes=10)
     with pytest.raises(tombolo.InvalidTtlError) as too_long:
         users.incr("ada", field="visits", ttl=2 * HOUR)
     assert too_long.value.max_ttl == HOUR

@@ -9,10 +9,11 @@
 import { type Repeats, RetryBudget } from './budget.js';
 import { amended, hasReason, invalid, type Outcome, TomboloError } from './error.js';
 import { Failure, ofException } from './failure.js';
+import { HeldNamespaces } from './holder.js';
 import type { Nodes, Request } from './nodes.js';
 import { supervise } from './patience.js';
 import type { Regions } from './regions.js';
-import { encodeRequestId } from './request-id.js';
+import { encodeRequestId, lateRepeat } from './request-id.js';
 import { type Session, tokenSet } from './session.js';
 import { backoff, pause } from './time.js';
 import { type Purpose, Trip } from './trip.js';
@@ -33,6 +34,8 @@ export interface Call extends Request {
   write?: { id?: string; isInDoubt?: boolean; isForgotten?: boolean };
   /** Whether a reply asks for the request again, within this call. */
   goesOn?: ((reply: unknown) => boolean) | undefined;
+  /** A reason that ends the call, although a retry could succeed. */
+  finalReason?: string;
   purpose?: Purpose;
 }
 
@@ -64,6 +67,7 @@ function queuedTooLong(): TomboloError {
 }
 
 export class Caller {
+  readonly held = new HeldNamespaces(this);
   readonly #timeout: number;
   readonly #retryBudget = new RetryBudget();
 
@@ -123,8 +127,8 @@ export class Caller {
     }
   }
 
-  async #repeat<T>({ purpose = {}, ...call }: Call, options: CallOptions): Promise<T> {
-    const trip = this.trip(purpose);
+  async #repeat<T>(call: Call, options: CallOptions): Promise<T> {
+    const trip = this.trip(call.purpose ?? {});
     try {
       const reply = await this.#repeatOn<T & { sessionToken?: string }>(trip, call, options);
       trip?.hasWritten(reply.sessionToken);
@@ -134,7 +138,8 @@ export class Caller {
     }
   }
 
-  async #repeatOn<T>(trip: Trip | undefined, { write, goesOn, ...request }: Call, options: CallOptions): Promise<T> {
+  async #repeatOn<T>(trip: Trip | undefined, call: Call, options: CallOptions): Promise<T> {
+    const { write, goesOn, finalReason, purpose, ...request } = call;
     const { signal } = options;
     const timeout = this.timeout(options);
     const until = performance.now() + timeout;
@@ -157,7 +162,17 @@ export class Caller {
     };
     const cancelled = (cause: unknown): unknown =>
       outcome === 'not-applied' ? cause : final(new TomboloError({ code: 'CANCELLED', reason: '', message: String(cause), cause }));
+    const lateError = (): TomboloError | undefined =>
+      write?.id === undefined || outcome === 'not-applied' ? undefined : lateRepeat(write.id);
 
+    const lateAtOnce = lateError();
+    if (lateAtOnce) throw final(lateAtOnce);
+    if (!purpose?.isKeyless && this.held.isInDoubt(purpose?.namespace)) {
+      const refusal = await this.held.confirm(purpose.namespace, { until, signal }).catch((cause: unknown) => {
+        throw cancelled(cause);
+      });
+      if (refusal) throw final(refusal);
+    }
     for (let failures = 0; ; failures++) {
       const nodes = (await trip?.nodes({ until: lastStart, signal })) ?? this.nodes;
       const release = nodes instanceof TomboloError ? undefined : await nodes.slots.take(slotMs, lastStart, signal);
@@ -168,6 +183,11 @@ export class Caller {
       if (trip?.turnsAway()) {
         release();
         continue;
+      }
+      const late = lateError();
+      if (late) {
+        release();
+        throw final(late);
       }
       const [node, begun] = [nodes.current(), performance.now()];
       const waitUntil = trip?.waitUntil(until) ?? until;
@@ -188,6 +208,8 @@ export class Caller {
         failure = cause;
       }
       const { error } = failure;
+      if (error.reason === finalReason) throw final(error);
+      this.held.failed(purpose?.namespace, error);
       if (write && error.outcome === 'committed') [outcome, confirmation] = ['committed', error];
       if (write && error.outcome === 'unknown' && !confirmation) outcome = 'unknown';
       // Only a signal that ends a wait for an answer says something about the node.

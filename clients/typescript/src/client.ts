@@ -49,7 +49,7 @@ export class Client {
     return new Namespace(this.#caller, name);
   }
 
-  /** A client for only one of the `regions`. It shares the connections of this one, and reads no policies. */
+  /** A client for only one of the `regions`. It shares the connections of this one. */
   region(name: string): Client {
     const region = this.#caller.regions?.all.find((it) => it.name === name);
     if (!region) throw invalid(`region \`${name}\` is not in \`regions\``);

@@ -275,7 +275,7 @@ export class Namespace {
   async listIndexes(options: CallOptions = {}): Promise<IndexStatus[]> {
     expectOptions(options, 'index');
     type Listed = Omit<IndexStatus, 'passedKeys' | 'keys' | 'bytes'> & Record<'passedKeys' | 'keys' | 'bytes', string>;
-    const call = { path: `/v1/namespaces/${this.name}/indexes`, purpose: { namespace: this.name } };
+    const call = { path: `/v1/namespaces/${this.name}/indexes`, purpose: { namespace: this.name, isKeyless: true } };
     const { indexes } = await this.#caller.call<{ indexes: Listed[] }>(call, options);
     return indexes.map((it) => ({ ...it, passedKeys: Number(it.passedKeys), keys: Number(it.keys), bytes: Number(it.bytes) }));
   }

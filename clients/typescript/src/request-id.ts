@@ -2,7 +2,7 @@
 
 import { createHash, randomBytes } from 'node:crypto';
 
-import { invalid } from './error.js';
+import { amended, invalid, refused, type TomboloError } from './error.js';
 import { type Bytes, toBuffer } from './wire.js';
 
 /** A node of release 0.6 keeps the results of this many requests of one client. */
@@ -11,11 +11,32 @@ const REQUESTS_PER_CLIENT = 16_384n;
 /** HTTP takes a smaller number than 2^52 in `Idempotency-Key` for a text. */
 const firstClient = (randomBytes(8).readBigUInt64BE() >> 1n) | (1n << 52n);
 let count = 0n;
+let lastNumber = 0n;
+
+/** A generated number has the highest bit, the second of its generation, and a counter in the lowest bits. */
+const FIRST_GENERATED = 1n << 63n;
+const COUNTER_BITS = 24n;
+const REPEATABLE_SECONDS = 600n;
+
+function unixSeconds(): bigint {
+  return BigInt(Math.floor(Date.now() / 1000));
+}
 
 /** The client number changes, so that newer writes never displace the result of one that is still repeated. */
 export function newRequestId(): string {
-  const index = count++;
-  return `${firstClient + index / REQUESTS_PER_CLIENT}-${(index % REQUESTS_PER_CLIENT) + 1n}`;
+  const firstOfSecond = FIRST_GENERATED | (unixSeconds() << COUNTER_BITS);
+  lastNumber = lastNumber < firstOfSecond ? firstOfSecond : lastNumber + 1n;
+  return `${firstClient + count++ / REQUESTS_PER_CLIENT}-${lastNumber}`;
+}
+
+/** The error for a repeat whose id was generated so long ago that its result may be gone. */
+export function lateRepeat(id: string): TomboloError | undefined {
+  const generatedAt = (BigInt(encodeRequestId(id).number) - FIRST_GENERATED) >> COUNTER_BITS;
+  if (generatedAt < 0n || unixSeconds() <= generatedAt + REPEATABLE_SECONDS) return undefined;
+  const message =
+    'the request id is more than ten minutes old, so a repeat could execute the write again; read the key instead, ' +
+    'and give writes that are repeated so late an idempotency key, which lasts a day';
+  return amended(refused('REQUEST_ID_TOO_OLD', message), { details: { retry: 'never' } });
 }
 
 /** The id for an idempotency key. All client libraries compute the same. */
@@ -31,8 +52,8 @@ export function requestIdOf(namespace: string, key: Bytes, text: string): string
   return `${digest.readBigUInt64BE(0) || 1n}-${digest.readBigUInt64BE(8) >> 1n}`;
 }
 
-export function encodeRequestId(id: string): object {
+export function encodeRequestId(id: string): { client: string; number: string } {
   const [, client, number] = /^(\d+)-(\d+)$/.exec(id) ?? [];
-  if (!client) throw invalid('`requestId` must come from an error; use `idempotencyKey` for any other text');
+  if (!client || !number) throw invalid('`requestId` must come from an error; use `idempotencyKey` for any other text');
   return { client, number };
 }

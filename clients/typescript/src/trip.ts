@@ -30,6 +30,8 @@ export interface Purpose {
   namespace?: string;
   /** Set if the call is best sent to this key's home. */
   key?: Bytes | undefined;
+  /** Whether the call reveals no key, so that a client of one region can send it to any region. */
+  isKeyless?: boolean;
   write?: 'plain' | 'conditional';
   /** Whether it waits for a session, which another holder may have caught up with. */
   mayWaitElsewhere?: boolean;

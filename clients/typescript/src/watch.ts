@@ -3,7 +3,7 @@
 import { ATTEMPT_MS, type Caller } from './call.js';
 import { Version } from './entry.js';
 import { amended, type ErrorFields, invalid, TomboloError } from './error.js';
-import { Failure, ofError, ofException } from './failure.js';
+import { Failure, isTransient, ofError, ofException } from './failure.js';
 import { backoff, pause } from './time.js';
 import * as wire from './wire.js';
 
@@ -85,6 +85,14 @@ export async function* batches(caller: Caller, namespace: string, options: Watch
   let token = options.after ?? '';
   let until = performance.now() + (giveUpAfter ?? caller.timeout({}));
   const trip = caller.trip({ namespace });
+  while (caller.held.isInDoubt(namespace)) {
+    const refusal = await caller.held.confirm(namespace, { until, signal });
+    if (!refusal) break;
+    // A watch may wait for longer than one call can.
+    const delay = backoff(Infinity);
+    if (!isTransient(refusal) || performance.now() + delay >= until) throw refusal;
+    await pause(delay, signal);
+  }
 
   for (let failures = 0; ; failures++) {
     const nodes = (await trip?.nodes({ until, signal })) ?? caller.nodes;
@@ -112,6 +120,7 @@ export async function* batches(caller: Caller, namespace: string, options: Watch
     } catch (failure) {
       signal?.throwIfAborted();
       if (!(failure instanceof Failure)) throw failure;
+      caller.held.failed(namespace, failure.error);
       if (openedAt !== undefined && giveUpAfter === undefined) until = Infinity;
       if (openedAt !== undefined && performance.now() - openedAt > WORKING_AFTER_MS) {
         [failures, until] = [0, performance.now() + (giveUpAfter ?? Infinity)];

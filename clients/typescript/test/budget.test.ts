@@ -27,7 +27,7 @@ async function start(t: TestContext, answer: (attempt: number) => Promise<Respon
     timeout: PATIENCE,
     fetch: (url, { signal }) =>
       Promise.race([
-        answer(url.endsWith(PING) ? 0 : ++load.attempts),
+        url.includes(':awaitReplication') ? Response.json({}) : answer(url.endsWith(PING) ? 0 : ++load.attempts),
         once(signal, 'abort').then(() => Promise.reject(new Error('aborted'))),
       ]),
   }).namespace('default');
@@ -56,10 +56,11 @@ test('slow attempts are awaited when the budget is empty', { timeout: PATIENCE }
   assert.equal(load.attempts, CALLS + TOKENS);
 });
 
-test('all calls leave a silent node before any has succeeded', { timeout: PATIENCE }, async (t) => {
+test('all calls leave a node that has become silent', { timeout: PATIENCE }, async (t) => {
   const node = new EventTarget();
   const late = once(node, 'ready');
   const load = await start(t, () => late.then(committed));
+  t.mock.method(performance, 'now', () => 2000);
   await tick(t);
   await eventually(() => load.attempts === 2 * CALLS);
   node.dispatchEvent(new Event('ready'));

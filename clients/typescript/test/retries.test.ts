@@ -106,7 +106,9 @@ test('a refused repeat leaves the outcome unknown', async (t) => {
 test('whatever `fetch` rejects with, the write has an outcome and an id', async (t) => {
   const { endpoint } = await fake(t, diskFull);
   for (const rejection of [new DOMException('cut', 'AbortError'), undefined, null, 'cut', { errors: [null] }]) {
-    const fails = t.mock.fn(fetch, () => Promise.reject(rejection as Error), { times: 1 });
+    const fails = t.mock.fn(fetch);
+    // The first request asks whether the region holds the namespace.
+    fails.mock.mockImplementationOnce(() => Promise.reject(rejection as Error), 1);
     const keys = connect({ endpoints: endpoint, timeout: PATIENCE, fetch: fails }).namespace('default');
     await assert.rejects(keys.put('k', 'v'), { reason: 'DISK_FULL', outcome: 'unknown', requestId: /./ });
   }

@@ -107,12 +107,16 @@ export type Answer = (response: ServerResponse, request: Received) => void;
 
 export const PING = '/livez';
 
-/** A node that answers pings. It gives other requests these answers in turn, and then repeats the last one. */
+/** A holder that answers pings. It gives other requests these answers in turn, and then repeats the last one. */
 export async function fake(t: TestContext, ...answers: Answer[]): Promise<{ endpoint: string; received: Received[] }> {
   const received: Received[] = [];
   const server = createServer((request, response) => {
     if (request.url === PING) {
       response.end();
+      return;
+    }
+    if (request.url?.includes(':awaitReplication')) {
+      response.end('{}');
       return;
     }
     void text(request).then((body) => {

@@ -13,23 +13,34 @@
 
 use super::Regions;
 use super::detour::{Detour, DetourWrite};
+use super::holder::HolderCheck;
 use super::placement::{Placement, Purpose};
 use super::policies::optional_until;
 use crate::client::{Client, deadline_error};
 use crate::error::{Error, Result};
 use crate::patience::Patience;
 use crate::refusal::PolicyRefusal;
+use crate::request_id::check_repeatable;
 use crate::retry::{Pauses, Safety, Verdict, classify};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
+use tombolo_proto::v1::RequestId;
 use tonic::{Code, Status};
 
-/// The regions that one call uses. Does nothing for a client of one region.
+/// The regions that one call uses, and what it may send to them.
 #[derive(Default)]
-pub(crate) struct Trip(Option<Box<State>>);
+pub(crate) struct Trip {
+    /// For a client of several regions.
+    state: Option<Box<State>>,
+    /// For a client of one region.
+    holder: Option<HolderCheck>,
+    request_id: Option<RequestId>,
+    /// Whether the caller has passed the id, and so may have sent it before.
+    has_given_id: bool,
+}
 
 struct State {
     regions: Arc<Regions>,
@@ -73,7 +84,7 @@ impl Trip {
         deadline: Duration,
         purpose: impl FnOnce() -> Purpose,
     ) -> Self {
-        Self(client.inner.regions.as_ref().map(|regions| {
+        let state = client.inner.regions.as_ref().map(|regions| {
             Box::new(State {
                 regions: regions.clone(),
                 namespace: namespace.clone(),
@@ -90,18 +101,41 @@ impl Trip {
                 detour_write: None,
                 left_detour: None,
             })
-        }))
+        });
+        let holder = state
+            .is_none()
+            .then(|| HolderCheck { client: client.clone(), namespace: namespace.clone() });
+        Self { state, holder, ..Self::default() }
+    }
+
+    /// For a call that reveals no key, so that a client of one region can send it to any region.
+    pub(crate) fn without_keys(self) -> Self {
+        Self { holder: None, ..self }
+    }
+
+    /// For a write, whose repeats must be recognized.
+    pub(crate) fn with_id(self, request_id: Option<RequestId>, has_given_id: bool) -> Self {
+        Self { request_id, has_given_id, ..self }
+    }
+
+    /// Refuses a repeat that could execute the write again.
+    pub(crate) fn check_id(&self, may_have_applied: bool) -> Result<()> {
+        let repeated = self.request_id.filter(|_| self.has_given_id || may_have_applied);
+        repeated.map_or(Ok(()), check_repeatable)
     }
 
     /// The limit of the first attempt. Two attempts in one region leave time for another region.
     pub(crate) fn patience(&self, client: &Client) -> Patience {
         let patience = Patience::new(&client.inner.config);
-        self.0.as_ref().map_or(patience, |state| patience.at_most(state.deadline / 4))
+        self.state.as_ref().map_or(patience, |state| patience.at_most(state.deadline / 4))
     }
 
     /// The client for the next attempt; `None` if there is only one region.
     pub(crate) async fn region(&mut self, until: Instant) -> Result<Option<Client>> {
-        match &mut self.0 {
+        if let Some(holder) = self.holder.as_ref().filter(|holder| !holder.is_confirmed()) {
+            holder.confirm(until).await?;
+        }
+        match &mut self.state {
             Some(state) => state.region(until).await.map(Some),
             None => Ok(None),
         }
@@ -110,7 +144,7 @@ impl Trip {
     /// The deadline for the server of an attempt that may wait there. A read that waits for its
     /// session leaves time for another holder, which may have what the session has seen.
     pub(crate) fn wait_until(&mut self, until: Instant) -> Instant {
-        let Some(state) = &mut self.0 else { return until };
+        let Some(state) = &mut self.state else { return until };
         state.is_shortened = matches!(state.purpose, Purpose::Read) && state.has_alternative();
         let time_left = until.saturating_duration_since(Instant::now());
         if state.is_shortened { until - time_left / 2 } else { until }
@@ -124,7 +158,10 @@ impl Trip {
         may_have_applied: bool,
         until: Instant,
     ) -> bool {
-        match &mut self.0 {
+        if let Some(holder) = &self.holder {
+            holder.failed(status);
+        }
+        match &mut self.state {
             Some(state) => state.leaves(status, may_have_applied, until).await,
             None => false,
         }
@@ -132,14 +169,14 @@ impl Trip {
 
     /// Records the session token of a write's reply.
     pub(crate) fn has_written(&self, token: Option<&Bytes>) {
-        if let Some(state) = &self.0 {
+        if let Some(state) = &self.state {
             state.has_written(token.cloned());
         }
     }
 
     /// Forgets the failures of a stream that works again.
     pub(crate) fn succeeded(&mut self) {
-        if let Some(state) = &mut self.0 {
+        if let Some(state) = &mut self.state {
             state.tried.clear();
             (state.failing_since, state.failure) = (None, None);
             state.pauses = Pauses::default();
@@ -149,7 +186,7 @@ impl Trip {
     /// Whether an attempt may have been applied in a region that no longer answers the call. Only
     /// that region has the attempt's result for certain.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        let Some(state) = &self.0 else { return false };
+        let Some(state) = &self.state else { return false };
         let Some(unknown) = state.unknown else { return false };
         let home = state.placement.as_ref().and_then(|it| it.home(&state.purpose));
         let is_forwarded = home.is_some_and(|it| it != state.regions.members[unknown.region].name);
@@ -158,7 +195,7 @@ impl Trip {
 
     /// The error with which the call ends.
     pub(crate) fn conclude(&self, error: Error) -> Error {
-        let Some(state) = &self.0 else { return error };
+        let Some(state) = &self.state else { return error };
         let Some(unknown) = state.unknown else { return error };
         let error = if self.is_in_doubt() { error.with_unknown_outcome() } else { error };
         if !unknown.is_pinned || !error.outcome_unknown() {

@@ -445,6 +445,11 @@ async fn a_write_of_unknown_outcome_can_be_repeated_with_its_request_id() {
     region.fail(None, "put", Fault::ApplyThen(Status::internal("disk")));
     let lost = line("put k v --request-id 4711-3 -o json").at(&region).await;
     assert_snapshot!(lost.err, @r#"{"code":"INTERNAL","reason":"","message":"disk","details":{"outcome":"unknown","request_id":"4711-3"}}"#);
+    let sent = region.calls("put").len();
+    let late = line(&format!("put k v --request-id 4711-{}", 1_u64 << 63)).at(&region).await;
+    assert!(late.err.contains("(REQUEST_ID_TOO_OLD); whether the write was applied is unknown"));
+    assert!(!late.err.contains("repeat the command"), "{}", late.err);
+    assert_eq!(region.calls("put").len(), sent);
     for bad in ["4711", "4711-", "-1", "a-1", "4711-1-1"] {
         let parsed = Cli::try_parse_from(["tombolo", "delete", "k", "--request-id", bad]);
         assert!(parsed.is_err(), "{bad}");

@@ -26,3 +26,25 @@ async fn a_text_names_the_same_request_over_http_and_in_a_library() {
     }
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_generated_id_is_refused_after_ten_minutes() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let http = Http::to(&cluster.nodes[0]);
+    http.create_namespace("sold", "counter").await;
+    let client = cluster.client("us").await;
+    let add = json!({ "operations": [{ "counterAdd": "5" }] });
+    let id = client.next_request_id();
+    let aged = |seconds: u64| format!("{}-{}", id.client, id.number - (seconds << 24));
+
+    client.namespace("sold").add("lemons", 5).request_id(id).await.unwrap();
+    http.with("idempotency-key", &aged(0))
+        .post("/v1/kv/sold/lemons:mutate", add.clone())
+        .await
+        .ok();
+    let late =
+        http.with("idempotency-key", &aged(601)).post("/v1/kv/sold/lemons:mutate", add).await;
+    assert_eq!(late.failed(409, "REQUEST_ID_TOO_OLD")["details"]["outcome"], "unknown");
+    assert_eq!(client.namespace("sold").get("lemons").await.unwrap().counter(), 5);
+    cluster.stop().await;
+}

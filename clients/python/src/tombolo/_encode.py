@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-import itertools
 import math
 import os
 import secrets
 import threading
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Sequence
 from datetime import datetime, timedelta, timezone
 
 from google.protobuf import duration_pb2, json_format, timestamp_pb2
@@ -131,17 +131,31 @@ def request_id(namespace: str, key: bytes, text: str) -> RequestId:
     return RequestId(max(int.from_bytes(digest[:8], "big"), 1), int.from_bytes(digest[8:16], "big") >> 1)
 
 
+# A generated number has the highest bit, the second of its generation, and a counter in the lowest bits.
+_FIRST_GENERATED = 1 << 63
+_COUNTER_BITS = 24
+_REPEATABLE_SECONDS = 600
+
+
+def is_too_old(request_id: RequestId) -> bool:
+    """Whether it was generated so long ago that its result may be gone."""
+    _, number = request_id
+    generated_at = (number - _FIRST_GENERATED) >> _COUNTER_BITS
+    return 0 <= generated_at < int(time.time()) - _REPEATABLE_SECONDS
+
+
 class RequestIds:
     """The request ids of one client."""
 
     def __init__(self) -> None:
-        self._source: tuple[int, int, threading.Lock, Iterator[int]] | None = None
+        self._source: tuple[int, int, threading.Lock, list[int]] | None = None
 
     def next(self) -> RequestId:
         # Forked or cloned processes must not share ids, because the server would take their writes for repeats.
         if self._source is None or self._source[0] != os.getpid():
             # HTTP takes a smaller number in `Idempotency-Key` for a text.
-            self._source = os.getpid(), secrets.randbits(64) | 1 << 52, threading.Lock(), itertools.count(1)
-        _, client, lock, numbers = self._source
+            self._source = os.getpid(), secrets.randbits(64) | 1 << 52, threading.Lock(), [0]
+        _, client, lock, last = self._source
         with lock:
-            return RequestId(client, next(numbers))
+            last[0] = max(last[0] + 1, _FIRST_GENERATED | int(time.time()) << _COUNTER_BITS)
+            return RequestId(client, last[0])

@@ -85,6 +85,8 @@ class ChangeOptions(TypedDict, total=False):
     """Lets keys leave their present home."""
     drop_indexes: bool
     """Lets the change remove indexes, or give them another definition."""
+    keep_deadlines: bool
+    """Lets stored values keep their deadlines, and so outlive a new or lower `max_ttl`."""
     stepwise: bool
     """If the change needs several versions, writes the first one instead of failing."""
     request_id: RequestId | None

@@ -31,6 +31,7 @@ type request struct {
 	TTLMs                       time.Duration `json:"ttl_ms"`
 	Amount                      int64         `json:",string"`
 	IdempotencyKey              string        `json:"idempotency_key"`
+	RequestID                   string        `json:"request_id"`
 	Prefix, Delimiter           binary
 	Reverse                     bool
 	Limit                       int
@@ -175,6 +176,13 @@ func runOnKeys(ctx context.Context, keys *tombolo.Namespace, r request) (any, er
 	}
 	if r.IdempotencyKey != "" {
 		options = append(options, tombolo.IdempotencyKey(r.IdempotencyKey))
+	}
+	if r.RequestID != "" {
+		var id tombolo.RequestID
+		if _, err := fmt.Sscanf(r.RequestID, "%d-%d", &id.Client, &id.Number); err != nil {
+			return nil, err
+		}
+		options = append(options, tombolo.WithRequestID(id))
 	}
 	switch r.Call {
 	case "get":

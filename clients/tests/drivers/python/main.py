@@ -138,7 +138,10 @@ def run_on_keys(keys: tombolo.Namespace, request: Request) -> object:
         case "touch":
             return keys.touch(key, ttl)
         case "incr":
-            return str(keys.incr(key, int(request["amount"]), idempotency_key=request.get("idempotency_key")))
+            name = request.get("idempotency_key")
+            named = request.get("request_id")
+            request_id = tombolo.RequestId(*map(int, named.split("-"))) if named else None
+            return str(keys.incr(key, int(request["amount"]), idempotency_key=name, request_id=request_id))
         case "counter":
             return str(keys.get_counter(key))
         case "scan":

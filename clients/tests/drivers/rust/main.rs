@@ -42,6 +42,7 @@ struct Request {
     ttl_ms: Option<u64>,
     amount: String,
     idempotency_key: Option<String>,
+    request_id: String,
     prefix: String,
     delimiter: String,
     reverse: bool,
@@ -164,6 +165,11 @@ async fn run_on_keys(keys: Keyspace, request: &Request) -> Result<Value> {
             let mut add = keys.add(key, request.amount.parse()?);
             if let Some(name) = &request.idempotency_key {
                 add = add.idempotency_key(name);
+            }
+            if let Some((client, number)) = request.request_id.split_once('-') {
+                let id =
+                    tombolo_client::RequestId { client: client.parse()?, number: number.parse()? };
+                add = add.request_id(id);
             }
             json!(add.await?.sum.map(|sum| sum.to_string()))
         }

@@ -30,6 +30,7 @@ interface Request {
   ttl_ms?: number;
   amount: string;
   idempotency_key?: string;
+  request_id?: string;
   prefix?: string;
   delimiter?: string;
   reverse?: boolean;
@@ -172,7 +173,7 @@ async function runOnKeys(keys: Namespace, request: Request): Promise<unknown> {
     case 'touch':
       return keys.touch(key, ttl ?? 0);
     case 'incr':
-      return String(await keys.incr(key, { by: BigInt(request.amount), idempotencyKey: request.idempotency_key }));
+      return String(await keys.incr(key, { by: BigInt(request.amount), idempotencyKey: request.idempotency_key, requestId: request.request_id }));
     case 'counter':
       return String((await keys.get(key))?.counter ?? 0n);
     case 'scan': {

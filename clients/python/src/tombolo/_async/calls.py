@@ -19,6 +19,7 @@ from .._admin import POLICY_LEVEL
 from .._budget import Repeats
 from .._call import timeout_header
 from .._config import log
+from .._encode import is_too_old
 from .._methods import PING, QUERY, SCAN, Method, Reply
 from .._patience import Patience
 from .._proto.history_pb2 import GetHistoryRequest
@@ -31,6 +32,7 @@ from .._proto.kv_pb2 import (
     TransactionAttempt,
 )
 from .._status import Safety, Verdict
+from .._types import RequestId
 from ..errors import InvalidArgumentError, PreconditionError, ReplicationPendingError, TomboloError, UnavailableError
 from .channel import Stream
 from .router import Route, Router
@@ -38,6 +40,10 @@ from .router import Route, Router
 # No node can be configured to accept more.
 _REQUEST_BYTES_MAX = 16 << 20
 _WAIT_MARGIN = 0.5
+_TOO_OLD = (
+    "the request id is more than ten minutes old, so a repeat could execute the write again; read the key instead, "
+    "and give writes that are repeated so late an idempotency key, which lasts a day"
+)
 
 
 def can_wait(attempt: TransactionAttempt, until: float) -> bool:
@@ -53,7 +59,16 @@ class Trip:
         self.timeout = timeout
         self.may_have_applied = False
         """Whether an attempt may have been applied although it has failed."""
+        self.request_id: RequestId | None = None
+        self.has_given_id = False
+        """Whether the caller has passed the id, and so may have sent it before."""
         self._router = router
+
+    def check_id(self) -> None:
+        """Refuses a repeat that could execute the write again."""
+        if self.request_id and (self.has_given_id or self.may_have_applied) and is_too_old(self.request_id):
+            self.may_have_applied = True
+            raise PreconditionError(_TOO_OLD, reason="REQUEST_ID_TOO_OLD", metadata={"retry": "never"})
 
     def attempt_timeout(self) -> float:
         return self._router.config.attempt_timeout
@@ -126,12 +141,14 @@ async def _retry(
     repeats = patience.repeats = Repeats(trip.runtime.budget)
     hint = last = None
     reads = _keys_read(request)
+    trip.check_id()
     while True:
         router = await trip.router(until)
         if router.topology.release[1] < POLICY_LEVEL and _has_typed_deadline(request):
             await _check_typed_expiry(router, until)
         if monotonic() >= until:
             raise status.deadline_exceeded(last)
+        trip.check_id()
         generation, route, hint = router.generation, router.route(key, hint=hint, forward=forward, reads=reads), None
         try:
             if method.safety is Safety.NOT_IDEMPOTENT:

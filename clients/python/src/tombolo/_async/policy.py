@@ -90,6 +90,7 @@ class NamespacePolicy:
         erase: bool = False,
         move_home: bool = False,
         drop_indexes: bool = False,
+        keep_deadlines: bool = False,
         stepwise: bool = False,
         request_id: RequestId | None = None,
         timeout: Duration | None = None,
@@ -103,6 +104,7 @@ class NamespacePolicy:
             erase=erase,
             move_home=move_home,
             drop_indexes=drop_indexes,
+            keep_deadlines=keep_deadlines,
             stepwise=stepwise,
         )
         trip = self._trip(timeout)

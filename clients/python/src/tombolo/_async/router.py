@@ -22,7 +22,7 @@ from .._proto.cluster_pb2 import GetClusterRequest, GetClusterResponse
 from .._topology import Expected, Topology
 from ..errors import InvalidArgumentError, TomboloError, UnavailableError
 from .channel import Channel
-from .io import Job, Runtime
+from .io import Event, Job, Runtime
 
 # The minimum time between two refreshes.
 _REFRESH_INTERVAL = 0.1
@@ -52,6 +52,8 @@ class Router:
         """The number of successful refreshes."""
         self.is_unreachable = False
         """Whether no node has answered the last refresh."""
+        self.held: set[str] = set()
+        """The namespaces of which the region has confirmed that it holds them."""
         self._region = expected.region if expected else None
         self._certificates = config.certificates()
         self._refreshed_at = -math.inf
@@ -63,6 +65,8 @@ class Router:
         self._lock = threading.Lock()
         self._channels: dict[str, Channel] = {}
         self._refresh: Job[TomboloError | None] | None = None
+        self.asking_for: dict[str, Event] = {}
+        """By namespace: it is set when the region has said whether it is a holder."""
         self.topology.replace_lock()
 
     def route(

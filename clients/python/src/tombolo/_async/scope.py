@@ -22,6 +22,7 @@ from .._types import Consistency, Duration, RequestId, RequestIdInDoubt
 from ..errors import InvalidArgumentError, OutcomeUnknownError, ReplicationPendingError, TomboloError
 from .calls import Trip, call
 from .failover import FailoverTrip
+from .holder import HolderTrip
 from .regions import Regions, read_namespace
 from .router import Router
 
@@ -80,10 +81,12 @@ class Scope:
     def timeout(self, given: Duration | None = None) -> float:
         return self.default_timeout if given is None else encode.timeout(given)
 
-    def trip(self, purpose: Purpose, timeout: Duration | None = None) -> Trip:
-        if self.regions is None:
-            return Trip(self.router, self.timeout(timeout))
-        return FailoverTrip(self.regions, self.namespace, purpose, self.timeout(timeout))
+    def trip(self, purpose: Purpose, timeout: Duration | None = None, *, has_keys: bool = True) -> Trip:
+        if self.regions is not None:
+            return FailoverTrip(self.regions, self.namespace, purpose, self.timeout(timeout))
+        if has_keys:
+            return HolderTrip(self.router, self.namespace, self.timeout(timeout))
+        return Trip(self.router, self.timeout(timeout))
 
     async def info(self, local: bool = False) -> NamespaceInfo:
         """With `local`, a node answers without the catalog's quorum."""
@@ -182,7 +185,9 @@ class Scope:
         may_wait: bool = False,
     ) -> Reply:
         """Sends a request with a request id."""
+        trip.has_given_id = request_id is not None
         request_id = request_id or self.request_ids.next()
+        trip.request_id = request_id
         request.request_id.client, request.request_id.number = request_id
         trip.may_have_applied |= isinstance(request_id, RequestIdInDoubt)
         try:
@@ -214,4 +219,5 @@ class Scope:
     async def trim(self, token: bytes, forget: list[int], timeout: float) -> bytes:
         """The token without writes that were lost with a region, and without the namespaces with these ids."""
         request = kv_pb2.JoinSessionsRequest(session_tokens=[token], forget_namespace_ids=forget)
-        return (await call(self.trip(Purpose(Need.READ), timeout), methods.JOIN_SESSIONS, request)).session_token
+        trip = self.trip(Purpose(Need.READ), timeout, has_keys=False)
+        return (await call(trip, methods.JOIN_SESSIONS, request)).session_token

@@ -87,7 +87,7 @@ class Namespace(Keys):
         return Namespace(replace(self._scope, consistency=consistency, default_timeout=self._scope.timeout(timeout)))
 
     def in_region(self, region: str) -> Namespace:
-        """A handle that uses only one of the client's `regions`. It sends keys without reading the policy."""
+        """A handle that uses only one of the client's `regions`."""
         return Namespace(replace(self._scope, router=self._router_of(region), regions=None))
 
     def _router_of(self, region: str | None) -> Router:
@@ -238,7 +238,7 @@ class Namespace(Keys):
         request = kv_pb2.AwaitReplicationRequest(
             namespace=self.name, session_token=self._scope.read_token(), regions=encode.integer(regions, "regions")
         )
-        trip = self._scope.trip(Purpose(Need.LATEST), timeout)
+        trip = self._scope.trip(Purpose(Need.LATEST), timeout, has_keys=False)
         return list((call(trip, methods.AWAIT_REPLICATION, request, may_wait=True)).regions)
 
     def forget_session(self) -> None:

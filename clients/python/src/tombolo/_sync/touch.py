@@ -60,5 +60,5 @@ def _rewrite(rule: str, entry: Entry, ttl: Duration) -> Batch:
 
 def _has_other_regions(scope: Scope) -> bool:
     request = kv_pb2.AwaitReplicationRequest(namespace=scope.namespace)
-    reply = call(scope.trip(Purpose(Need.LATEST)), methods.AWAIT_REPLICATION, request)
+    reply = call(scope.trip(Purpose(Need.LATEST), has_keys=False), methods.AWAIT_REPLICATION, request)
     return bool(reply.regions or reply.lacking)

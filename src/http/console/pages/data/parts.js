@@ -104,7 +104,7 @@ export function Problem({ error, write, offerLocal, grant = 'If your token is li
   const { holders, home, addresses, pointer, quota } = error.details;
   if (write && isUnknown(error)) {
     return html`<${Note} tone="warn" role="alert" title="It is unknown whether the write was applied.">
-      ${capital(error.message).replace(/\.?$/, '.')} You can repeat it: the same write takes effect only once.
+      ${capital(error.message).replace(/\.?$/, '.')}${error.reason !== 'REQUEST_ID_TOO_OLD' && ' You can repeat it for ten minutes: the same write takes effect only once.'}
     <//>`;
   }
   if (lacksQuorum(error)) {

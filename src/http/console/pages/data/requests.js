@@ -33,25 +33,44 @@ export const isUnknown = ({ status, code, details }) => !status || (status >= 50
 const isFinal = ({ status, reason }) =>
   [400, 404, 409].includes(status) && !['', 'COUNTERS_WENT_BACK', 'NOT_HOLDER', 'NOT_HOME', 'REGION_FENCED', 'WRONG_REGION'].includes(reason);
 
+/** The first number of a second's request ids (docs/reference/request-ids.md). @param {number} time In milliseconds. */
+const firstNumberAt = (time) => (1n << 63n) | (BigInt(Math.floor(time / 1000)) << 24n);
+
+/** Each write has its own client number. */
+const newRequestId = () => ({ client: String(crypto.getRandomValues(new BigUint64Array(1))[0] | 1n), number: String(firstNumberAt(Date.now())) });
+
+/** Whether the result of its write may be gone. @param {{ number: string }} id */
+const isTooOld = ({ number }) => BigInt(number) < firstNumberAt(Date.now() - 600_000);
+
+const lateRepeat = () =>
+  new ApiError(409, {
+    code: 'FAILED_PRECONDITION',
+    reason: 'REQUEST_ID_TOO_OLD',
+    message: 'the first attempt is more than ten minutes old, so a repeat could execute the write again; read the key, and reload the page to write anew',
+    details: { outcome: 'unknown' },
+  });
+
 /**
  * Like `useAction`, for an action that sends writes. Repeating a write of unknown outcome repeats its request id and
  * its context, so that it takes effect once. Such a repeat does not call `readContext`.
  * @template {unknown[]} A @template T @param {(send: Send, ...args: A) => Promise<T>} action
  */
 export function useWrite(action) {
-  const pending = useRef({ request: '', id: '', context: /** @type {unknown} */ (''), unknown: false });
+  const pending = useRef({ request: '', id: { client: '', number: '' }, context: /** @type {unknown} */ (''), unknown: false });
   /** @type {Send} */
   const send = async (path, { context, ...json }, readContext) => {
     const request = JSON.stringify([path, json]);
     const same = pending.current.request === request;
     if (!same || !pending.current.unknown) {
       context ??= await readContext?.();
-      const id = same && pending.current.context === context ? pending.current.id : hex(crypto.getRandomValues(new Uint8Array(16)));
+      const id = same && pending.current.context === context && !isTooOld(pending.current.id) ? pending.current.id : newRequestId();
       pending.current = { request, id, context, unknown: false };
+    } else if (isTooOld(pending.current.id)) {
+      throw lateRepeat();
     }
     const write = pending.current;
     try {
-      const reply = await post(path, { ...json, context: write.context }, { headers: { 'idempotency-key': write.id } });
+      const reply = await post(path, { ...json, context: write.context, requestId: write.id });
       write.request = '';
       return reply;
     } catch (cause) {

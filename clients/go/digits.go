@@ -1,0 +1,90 @@
+// JSON in which a long number keeps its value from a read to a write.
+
+package tombolo
+
+import (
+	"bytes"
+	"encoding/json"
+	"reflect"
+	"strconv"
+	"strings"
+)
+
+// A float64 keeps this many decimal digits of any number.
+const floatDigits = 15
+
+// unmarshalExactly is like [json.Unmarshal], but puts a [json.Number] into an interface where a float64 would round.
+func unmarshalExactly(data []byte, target any) error {
+	if !mayRound(data) || !json.Valid(data) {
+		return json.Unmarshal(data, target)
+	}
+	decoder := json.NewDecoder(bytes.NewReader(data))
+	decoder.UseNumber()
+	err := decoder.Decode(target)
+	restoreFloats(reflect.ValueOf(target), map[any]bool{})
+	return err
+}
+
+// mayRound reports whether the text has many digits in a row, or the exponent of a tiny number.
+func mayRound(data []byte) bool {
+	digits := 0
+	for at, char := range data {
+		if '0' <= char && char <= '9' {
+			digits++
+		} else if char != '.' {
+			digits = 0
+		}
+		if digits > floatDigits || digits == 3 && at >= 4 && bytes.EqualFold(data[at-4:at-2], []byte("e-")) {
+			return true
+		}
+	}
+	return false
+}
+
+// restoreFloats replaces each [json.Number] in an interface by a float64, unless that would round it.
+func restoreFloats(value reflect.Value, seenPointers map[any]bool) {
+	switch value.Kind() {
+	case reflect.Interface:
+		if number, isNumber := value.Interface().(json.Number); !isNumber {
+			restoreFloats(value.Elem(), seenPointers)
+		} else if float, isExact := exactFloat(number); isExact && value.CanSet() && value.NumMethod() == 0 {
+			value.Set(reflect.ValueOf(float))
+		}
+	case reflect.Pointer:
+		pointer := value.Interface()
+		if _, decodesItself := pointer.(json.Unmarshaler); !decodesItself && !seenPointers[pointer] {
+			seenPointers[pointer] = true
+			restoreFloats(value.Elem(), seenPointers)
+		}
+	case reflect.Map:
+		for _, key := range value.MapKeys() {
+			element := reflect.New(value.Type().Elem()).Elem()
+			element.Set(value.MapIndex(key))
+			restoreFloats(element, seenPointers)
+			value.SetMapIndex(key, element)
+		}
+	case reflect.Slice, reflect.Array:
+		for at := range value.Len() {
+			restoreFloats(value.Index(at), seenPointers)
+		}
+	case reflect.Struct:
+		if reflect.PointerTo(value.Type()).Implements(reflect.TypeFor[json.Unmarshaler]()) {
+			return
+		}
+		for _, field := range reflect.VisibleFields(value.Type()) {
+			if inner, err := value.FieldByIndexErr(field.Index); err == nil && field.IsExported() && field.Tag.Get("json") != "-" {
+				restoreFloats(inner, seenPointers)
+			}
+		}
+	}
+}
+
+// exactFloat reports whether the number's float64 is written with the same value.
+func exactFloat(number json.Number) (float64, bool) {
+	significant := func(text string) string {
+		mantissa, _, _ := strings.Cut(strings.ToLower(text), "e")
+		return strings.Trim(strings.Replace(mantissa, ".", "", 1), "-0")
+	}
+	float, err := number.Float64()
+	return float, err == nil && significant(number.String()) == significant(strconv.FormatFloat(float, 'e', -1, 64))
+}
