@@ -2,6 +2,7 @@
 
 use tombolo_proto::v1::{
     self, backup_service_client::BackupServiceClient, record_backup_request::Report,
+    watch_service_client::WatchServiceClient,
 };
 use tonic::{Code, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt as _};
@@ -102,6 +103,17 @@ impl Admin {
                 .map_err(split_is_final)
         });
         export.await
+    }
+
+    /// Makes the region keep its change log for a watcher that has stored its position. Nodes of release 0.6 ignore it.
+    ///
+    /// # Errors
+    /// As the watch itself. Idempotent.
+    pub async fn keep_changes(&self, request: v1::KeepChangesRequest) -> Result<()> {
+        match call_any!(self, Safety::Idempotent, WatchServiceClient, keep_changes, request) {
+            Err(error) if error.code() != Code::Unimplemented => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Adds a part of a backup to a new region. Returns the incarnation of the shard.

@@ -13,6 +13,7 @@ use crate::{
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId},
     late::{LateIndex, LateWrite, Takeover},
+    readers::{Readers, Registration},
     record::Rule,
     vector::VersionVector,
 };
@@ -32,11 +33,12 @@ pub enum AnnexKey {
     Intact,
     TrimmedTimes,
     Erasures,
+    Readers,
 }
 
 impl AnnexKey {
     /// The keys in the annex of the catalog's namespace that describe the shard itself. Its children inherit them.
-    pub const OF_SHARD: [Self; 2] = [Self::FencingCounter, Self::Intact];
+    pub const OF_SHARD: [Self; 3] = [Self::FencingCounter, Self::Intact, Self::Readers];
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +63,8 @@ pub enum AnnexEntry {
     TrimmedTimes(BTreeMap<Dot, HybridTime>),
     /// How far the shard is with the erasures of keys. Needs release level 5.
     Erasures(ErasureMarks),
+    /// Needs release level 6. Only in the annex of the catalog's namespace, in any shard.
+    Readers(Readers),
 }
 
 impl AnnexEntry {
@@ -110,6 +114,8 @@ pub enum AnnexChange {
     NoteTrimmedTimes(BTreeMap<Dot, HybridTime>),
     /// Advances [`AnnexEntry::Erasures`].
     NoteErasures(ErasureMarks),
+    /// Replaces or removes a reader in [`AnnexEntry::Readers`].
+    NoteReader(String, Option<Registration>),
 }
 
 /// Stands for a prefix in calls to other regions, which may have ceased to be holders.
@@ -133,6 +139,7 @@ variants!(AnnexEntry {
     7 = Intact(it),
     8 = TrimmedTimes(it),
     12 = Erasures(it),
+    13 = Readers(it),
 });
 fields!(ChangeAnnex { namespace, local, change });
 variants!(AnnexChange {
@@ -147,4 +154,5 @@ variants!(AnnexChange {
     8 = NoteIntact(it),
     9 = NoteTrimmedTimes(it),
     12 = NoteErasures(it),
+    13 = NoteReader(name, registration),
 });

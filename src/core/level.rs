@@ -89,6 +89,8 @@ pub const WHOLE_QUOTAS: u32 = FIFTH;
 pub const SHARED_CALLS: u32 = FIFTH;
 /// A commit can check a range, and have [`crate::key::CHECKS_MAX`] checks.
 pub const RANGE_CHECKS: u32 = FIFTH;
+/// A shard keeps its change logs for registered readers ([`crate::readers`]).
+pub const READERS: u32 = SIXTH;
 
 // These need it in all regions:
 

@@ -50,6 +50,7 @@ pub mod merkle;
 pub mod outgoing;
 pub mod pending;
 pub mod policy;
+pub mod readers;
 pub mod recent;
 pub mod record;
 pub mod relay;

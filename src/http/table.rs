@@ -25,6 +25,7 @@ pub(crate) const TABLE: &[(Method, &str, &str)] = &[
     (Method::POST, "/v1/kv:multiplex", "Multiplex"),
     (Method::POST, "/v1/sessions:join", "JoinSessions"),
     (Method::GET, "/v1/watch/{namespace}", "Watch"),
+    (Method::POST, "/v1/watch:keepChanges", "KeepChanges"),
     (Method::GET, "/v1/history/{namespace}/{key}", "GetHistory"),
     (Method::GET, "/v1/conflicts/{namespace}", "ListConflicts"),
     (Method::GET, "/v1/conflicts/{namespace}/{id}", "GetConflict"),

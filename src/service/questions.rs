@@ -69,6 +69,7 @@ questions! {
     tombolo_admin::region::commits::ListIncomplete => regions,
     tombolo_admin::region::leaders::LeaderTerm => gateway,
     tombolo_data::kv::scan::start::PrepareScan => values,
+    tombolo_data::watch::keep::KeepPosition => gateway,
     tombolo_data::watch::questions::ReadDocuments => gateway,
     tombolo_data::watch::questions::ReadFeed => gateway,
     tombolo_data::watch::questions::StartFeed => gateway,

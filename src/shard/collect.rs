@@ -35,6 +35,7 @@ use tombolo_core::{
     Command, Dot, HybridTime, MemberState, Members, NamespaceId, RegionId, Rule, VersionVector,
     catalog::Namespace,
     command::{Close, Collect, Expire, Settle, Trim},
+    readers::Readers,
     document::may_be_extended,
 };
 use tombolo_storage::StorageError;
@@ -43,6 +44,7 @@ use tombolo_tasks::{Pass, blocking};
 pub use self::commits::{AppliedPart, Confirmer};
 pub(crate) use self::state::Cleanup;
 use self::{delay::TrimDelay, kept::Blocked, late::LateLimit, state::Progress};
+use crate::readers::readers_of;
 use crate::{
     config::LedgerConfig, dirty_namespaces::DirtyNamespaces, error::ShardError, shard::Shard,
     shards::Shards,
@@ -474,8 +476,8 @@ impl Cleaner {
         Ok(())
     }
 
-    /// Trims the changes that every holder has applied, except the newest, and those beyond the
-    /// budget. One command trims any number of changes. Returns the namespaces of which more may be trimmed
+    /// Trims the changes that every holder has applied, except the newest and those that a reader needs, and
+    /// those beyond the budget. One command trims any number of changes. Returns the namespaces of which more may be trimmed
     /// without a new write.
     async fn trim_change_logs(
         &self,
@@ -487,6 +489,7 @@ impl Cleaner {
         let deleted = self.deleted_among(frontiers.keys().copied().collect()).await?;
         let (mut trims, mut events, mut shares) = (Vec::new(), 0, BTreeMap::new());
         let mut waiting = BTreeSet::new();
+        let readers = if frontiers.is_empty() { Readers::default() } else { readers_of(shard).await? };
         for (namespace, frontier) in frontiers {
             let history_bytes = self.history_bytes(namespace);
             // Regions do not pull the changes of a deleted namespace.
@@ -504,8 +507,13 @@ impl Cleaner {
             .await?;
             shares.insert(namespace, share);
             let limit = LateLimit::of(shard, namespace).await?;
-            let delay = self.history_time(namespace, is_deleted);
-            let due = self.trim_delay.lock().due(namespace, &before_history, delay, Instant::now());
+            let has_readers = self.keeps_history(namespace, is_deleted);
+            let delay = if has_readers { self.config.history_time } else { Duration::ZERO };
+            let mut due =
+                self.trim_delay.lock().due(namespace, &before_history, delay, Instant::now());
+            if has_readers {
+                due = readers.passed(namespace, &due, &shard.store().trimmed(namespace));
+            }
             let mut upto = limit.restrict(&stable.meet(&due));
             upto.join(&over_budget);
             let count = upto.events_beyond(&shard.store().trimmed(namespace));
@@ -538,13 +546,9 @@ impl Cleaner {
     }
 
     /// Backups also follow the system's namespaces. Their logs are too small to free a full disk.
-    fn history_time(&self, namespace: NamespaceId, is_deleted: bool) -> Duration {
+    fn keeps_history(&self, namespace: NamespaceId, is_deleted: bool) -> bool {
         let is_gone = is_deleted || !self.shard.holds(namespace);
-        if is_gone || (!namespace.is_system() && self.shard.check_headroom().is_err()) {
-            Duration::ZERO
-        } else {
-            self.config.history_time
-        }
+        !is_gone && (namespace.is_system() || self.shard.check_headroom().is_ok())
     }
 
     /// The part of a namespace's change log that is kept for watchers.

@@ -380,6 +380,7 @@ impl Keys {
             AnnexKey::Intact => 7,
             AnnexKey::TrimmedTimes => 8,
             AnnexKey::Erasures => 12,
+            AnnexKey::Readers => 13,
         };
         self.in_namespace(Kind::Annex, namespace, &[tag]);
         if let AnnexKey::LateWrite(dot) = key {

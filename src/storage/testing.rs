@@ -420,6 +420,7 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
                     AnnexEntry::Intact(_) => AnnexKey::Intact,
                     AnnexEntry::TrimmedTimes(_) => AnnexKey::TrimmedTimes,
                     AnnexEntry::Erasures(_) => AnnexKey::Erasures,
+                    AnnexEntry::Readers(_) => AnnexKey::Readers,
                 };
                 state.annex.insert((namespace(), key), entry);
             }

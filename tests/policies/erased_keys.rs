@@ -230,6 +230,8 @@ async fn a_fenced_region_is_not_awaited_and_erases_its_values_for_review_when_it
     us.admin().fence_region("eu").await.unwrap();
     let id = erase(&us, "default", prefix("ada/")).await;
     assert!(wait_for(&us, ("default", &id), &[Finished, Excluded]).await.erasure.unwrap().finished);
+    let status = format!("erase --status {id}");
+    world.cluster.command("us", &status).await.fails(6, "has not finished in eu");
 
     world.heal();
     wait_for_membership(&eu, "eu", Membership::Fenced).await;
@@ -421,4 +423,46 @@ async fn an_operator_erases_only_keys_that_it_may_write_and_no_log_has_them() {
     );
     assert!(cluster.nodes[0].files_with(&[&key[10..]]).is_empty());
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_registered_reader_gets_the_deletion_after_a_split_and_the_erasure_waits_for_it() {
+    let world = World::start_with(&[("us", 1)], |config| {
+        config.watch.history_bytes = 0;
+        config.watch.history_time = Duration::ZERO;
+    })
+    .await;
+    world.cluster.wait_for_newest_level().await;
+    let us = world.client("us");
+    let people = us.namespace("default");
+    people.put("ada", "Paris").await.unwrap();
+    let mut stream = people.watch().stream();
+    let token = stream.next().await.unwrap().map(|_| stream.token().clone()).unwrap();
+    drop(stream);
+    let keep = async |release| {
+        let start = Some(pb::watch_request::Start::ResumeToken(token.clone()));
+        let watch = Some(pb::WatchRequest { namespace: "default".into(), start, ..Default::default() });
+        let request = pb::KeepChangesRequest { reader: "search".into(), watch, release };
+        us.admin().keep_changes(request).await.unwrap();
+    };
+    keep(false).await;
+    let shards = 2 * us.cluster().await.unwrap().shard_count;
+    let split = format!("ctl shards split {shards} --wait --yes");
+    world.cluster.command("us", &split).await.succeeds();
+    let id = erase(&us, "default", Selection::Key("ada".into())).await;
+    // Four times as long as an erasure waits for other watchers.
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    let status = wait_for(&us, ("default", &id), &[ErasureState::Running]).await;
+    assert!(status.regions[0].waits_for[0].contains("every sink"), "{status:?}");
+    let mut stream = people.watch().resume(token.clone()).stream();
+    loop {
+        match stream.next().await.unwrap().unwrap().event {
+            WatchEvent::Change(change) => break assert_eq!(change.key, "ada"),
+            WatchEvent::Reset { .. } => panic!("the log was trimmed"),
+            _ => {}
+        }
+    }
+    keep(true).await;
+    wait_for(&us, ("default", &id), &[ErasureState::Finished]).await;
+    world.stop().await;
 }

@@ -6,6 +6,7 @@ use crate::{
     erasure::ErasureMarks,
     id::NamespaceId,
     late::LateIndex,
+    readers::Readers,
 };
 
 pub(super) fn execute<S: ShardState>(state: &mut S, command: &ChangeAnnex) {
@@ -64,6 +65,14 @@ pub(super) fn execute<S: ShardState>(state: &mut S, command: &ChangeAnnex) {
             }
             marks.advance(new);
             state.set_annex(namespace, AnnexKey::Erasures, Some(AnnexEntry::Erasures(marks)));
+        }
+        AnnexChange::NoteReader(name, registration) => {
+            let mut readers = match state.annex(namespace, AnnexKey::Readers) {
+                Some(AnnexEntry::Readers(readers)) => readers,
+                _ => Readers::default(),
+            };
+            readers.note(name, registration.as_ref());
+            state.set_annex(namespace, AnnexKey::Readers, Some(AnnexEntry::Readers(readers)));
         }
         AnnexChange::NoteTakeover(takeover, lacking) => with_index(state, namespace, |_, index| {
             index.merge(takeover);

@@ -19,6 +19,7 @@ mod dispatch;
 mod documents;
 mod encode;
 mod follow;
+pub mod keep;
 mod memory;
 pub mod questions;
 mod ranges;
@@ -134,6 +135,16 @@ impl WatchApi {
 #[tonic::async_trait]
 impl WatchService for WatchApi {
     type WatchStream = Placeholder<pb::WatchResponse>;
+
+    async fn keep_changes(
+        &self,
+        request: Request<pb::KeepChangesRequest>,
+    ) -> Result<Response<pb::KeepChangesResponse>, Status> {
+        let gateway = &self.shared.gateway;
+        let call = gateway.call_options(&request);
+        keep::keep_changes(gateway, request.into_inner(), &call).await?;
+        Ok(Response::new(pb::KeepChangesResponse {}))
+    }
 
     async fn watch(
         &self,

@@ -25,6 +25,7 @@ pub mod methods;
 pub mod metrics;
 pub mod pages;
 pub mod parts;
+pub mod readers;
 pub mod reason;
 pub mod replicated;
 pub mod reply_limit;

@@ -259,6 +259,7 @@ methods! {
     }
     "tombolo.v1.WatchService" {
         Watch Read Data read,
+        KeepChanges Read Data read,
     }
     "tombolo.v1.ConflictService" {
         ListConflicts Read Data read,

@@ -14,6 +14,7 @@ use tombolo_core::{
     catalog::Namespace,
     command::{Collect, RemoveConflicts, RemoveReviewed, Trim},
     erasure::{ErasureMarks, ErasureSet},
+    readers::ERASURE_WAIT_MS,
 };
 use tombolo_storage::{ErasureSearches, Search};
 use tombolo_tasks::{Pass, blocking};
@@ -25,10 +26,11 @@ use super::{
 use crate::{
     catalog::{NamespaceErasures, read_erasures},
     error::ShardError,
+    readers::readers_of,
     shard::Shard,
 };
 
-/// Watchers and continuous backups have this long to read a change before it is trimmed.
+/// Watchers that are not registered have this long to read a change before it is trimmed.
 const READ_TIME: Duration = Duration::from_secs(15);
 /// After this time, a shard clears without the holders that have no link. They may then need a repair.
 const UNLINKED_TIME: Duration = Duration::from_secs(30);
@@ -178,7 +180,7 @@ impl Steps<'_> {
         };
         let is_early =
             |time| moment.at.elapsed() < time && !shard.store().trimmed(id).covers_all(upto);
-        if is_early(READ_TIME) {
+        if is_early(READ_TIME) || self.awaits_reader(upto, moment.at).await? {
             return Ok(());
         }
         // Expired values are not worth a gap in a continuous backup, but later erasures of keys must not wait for them.
@@ -216,7 +218,7 @@ impl Steps<'_> {
         let spares_linked = peers.stable(id, frontier, linked) == *frontier;
         let patience =
             if !unlinked.is_empty() && spares_linked { UNLINKED_TIME } else { BEHIND_TIME };
-        if at.elapsed() < patience {
+        if at.elapsed() < patience || self.awaits_reader(frontier, *at).await? {
             return Ok(());
         }
         let searches = self.searches(&marks.cleared, erasures).await?;
@@ -232,6 +234,15 @@ impl Steps<'_> {
         }
         *uncleared = None;
         Ok(())
+    }
+
+    /// Whether a registered reader still needs a part of `upto`, for which the erasure has waited `since` then.
+    async fn awaits_reader(&self, upto: &VersionVector, since: Instant) -> Result<bool, ShardError> {
+        let mut readers = readers_of(self.shard).await?;
+        readers.retain_recent(self.shard.clock().now(), ERASURE_WAIT_MS);
+        let id = self.namespace.id;
+        let passed = readers.passed(id, upto, &self.shard.store().trimmed(id));
+        Ok(!passed.covers_all(upto) && since.elapsed() < Duration::from_millis(ERASURE_WAIT_MS))
     }
 
     /// The other regions that may have values, and are not fenced.

@@ -79,6 +79,13 @@ pub fn checkpoint() -> Body {
 impl WatchService for Node {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::WatchResponse, Status>> + Send>>;
 
+    async fn keep_changes(
+        &self,
+        _: Request<v1::KeepChangesRequest>,
+    ) -> Result<Response<v1::KeepChangesResponse>, Status> {
+        Ok(Response::new(v1::KeepChangesResponse {}))
+    }
+
     async fn watch(
         &self,
         request: Request<v1::WatchRequest>,

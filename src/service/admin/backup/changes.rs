@@ -3,7 +3,7 @@
 //! Invariants:
 //! * The changes continue the caller's cursor without a gap, and in the same history. Otherwise the call fails.
 //! * A change follows those that it depends on, so every cursor is causally closed.
-//! * The region keeps nothing for the caller, so one that has died costs nothing.
+//! * The region keeps only its change log for the caller, and only if the caller names itself.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,11 +13,13 @@ use std::{
 use tokio::time::Instant;
 use tombolo_core::{
     Actor, Dot, MemberState, NamespaceId, VersionVector, branch::Branches, catalog::Namespace,
+    readers::ReadWrites,
 };
 use tombolo_edge::{
     ask::{Question, encode},
     gateway::Gateway,
     hosts::Route,
+    readers::{check_reader_name, register},
     reason::Reason,
 };
 use tombolo_peers::regions::RegionCalls;
@@ -35,6 +37,8 @@ const RESPONSE_BYTES: usize = 2 << 20;
 const READ_BYTES: usize = 256 << 10;
 /// How long a call waits for the writes in its marks, which are usually on their way.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// A follower asks every few seconds, and its position is stored only this often.
+const REGISTRATION_PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, prost::Message)]
 pub struct ReadChanges {
@@ -66,6 +70,9 @@ impl Question for ReadChanges {
         };
         let any = if response.catalog_only { NamespaceId::CATALOG } else { NamespaceId::DEFAULT };
         catch_up(gateway, shard, any, &Consistency::Linearizable, deadline).await?;
+        if !request.reader.is_empty() {
+            keep_changes(gateway, shard, &request, deadline).await?;
+        }
         if request.with_marks {
             response.marks = Box::pin(await_marks(regions, shard, &request, deadline)).await?;
             let known = gateway.topology().regions();
@@ -88,6 +95,27 @@ impl Question for ReadChanges {
         shard.check_not_rebuilding().map_err(|error| gateway.status(error))?;
         read.map_err(|failure| failure.status(gateway, shard))
     }
+}
+
+/// Registers the caller at its cursors.
+async fn keep_changes(
+    gateway: &Gateway,
+    shard: &Shard,
+    request: &pb::ExportChangesRequest,
+    deadline: Instant,
+) -> Result<(), Status> {
+    check_reader_name(&request.reader)?;
+    let mut positions = if request.from_now { shard.store().frontiers() } else { BTreeMap::new() };
+    for (&id, cursor) in &request.cursors {
+        let (frontier, _) =
+            decode_cursor(cursor).ok_or_else(|| ReadFailure::InvalidCursor.status(gateway, shard))?;
+        positions.entry(NamespaceId(id)).or_insert(frontier);
+    }
+    let read = ReadWrites { positions, reads_all: request.namespace_id.is_none(), ..Default::default() };
+    // A new chain must not rely on the position of the last one.
+    let pause = if request.from_now { Duration::ZERO } else { REGISTRATION_PAUSE };
+    let name = format!("backup/{}", request.reader);
+    register(gateway, shard, &name, Some(read), pause, deadline).await
 }
 
 /// Reads the marks of all regions, and waits a moment for their writes.

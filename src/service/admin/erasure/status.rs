@@ -79,6 +79,10 @@ impl Regions {
         });
         let waits_for = match state {
             ErasureState::Running | ErasureState::Cleared => self.waits_of(row, id),
+            ErasureState::Excluded if row.region.member().state == MemberState::Fenced => {
+                let name = &row.region.name;
+                vec![format!("`tombolo ctl region add {name}`, or for its removal and the wiping of its disks")]
+            }
             _ => Vec::new(),
         };
         pb::RegionErasure {
@@ -111,7 +115,7 @@ impl Regions {
             );
         }
         if waits.is_empty() {
-            waits.push("its shards to trim their change logs".to_owned());
+            waits.push("its shards to trim their change logs, which every sink and continuous backup must read first, for up to a day".to_owned());
         }
         waits
     }
