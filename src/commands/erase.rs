@@ -115,11 +115,15 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
         }
     };
     show::status(&status, connection.format(io), io)?;
-    if args.no_wait || is_finished(&status) {
+    // A fenced region delays no other one, but it keeps the values until it returns.
+    let running = status.regions.iter().filter(|region| match region.state() {
+        ErasureState::Excluded => !region.waits_for.is_empty(),
+        state => state != ErasureState::Finished && !is_finished(&status),
+    });
+    let names = Vec::from_iter(running.map(|it| &*it.region)).join(", ");
+    if args.no_wait || (is_finished(&status) && names.is_empty()) {
         return Ok(());
     }
-    let running = status.regions.iter().filter(|it| it.state() != ErasureState::Finished);
-    let names = Vec::from_iter(running.map(|it| &*it.region)).join(", ");
     Err(Failure::Unreachable(format!(
         "the erasure has not finished in {names}, and continues: follow it with `tombolo erase --status {id} -n \
          {namespace}`"

@@ -37,6 +37,9 @@ pub(super) fn progress(region: &RegionErasure) -> String {
     let (name, waits) = (&region.region, region.waits_for.join("; "));
     match region.state() {
         ErasureState::Finished => format!("{name} has finished"),
+        ErasureState::Excluded if !waits.is_empty() => {
+            format!("{name} is fenced, keeps the values, and waits for {waits}")
+        }
         ErasureState::Excluded => format!("{name} is fenced or removed, and may keep the values"),
         ErasureState::Cleared => {
             format!("{name} has removed the values that it had, and waits for {waits}")

@@ -10,7 +10,7 @@ use std::{
 
 use tokio::time::Instant;
 use tombolo_core::{
-    NamespaceId, NodeId, ShardId,
+    NamespaceId, NodeId, ShardId, VersionVector,
     erasure::{ErasureMarks, NodeReport, ReplicaReport},
 };
 use tombolo_shard::{DirtyNamespaces, Shard};
@@ -34,6 +34,20 @@ pub(super) struct KeyPurges {
     notes: Option<BTreeMap<NamespaceId, PurgedKeys>>,
     dirty: DirtyNamespaces,
     rest_until: Option<Instant>,
+    /// The erasures of the last purge that followed a rest. Their other shards and steps do not wait for the next one.
+    begun: BTreeMap<NamespaceId, VersionVector>,
+}
+
+impl KeyPurges {
+    fn is_resting(&self) -> bool {
+        self.rest_until.is_some_and(|until| Instant::now() < until)
+    }
+}
+
+/// The part of `marks` that concerns these erasures.
+fn within(marks: &ErasureMarks, erasures: &VersionVector) -> ErasureMarks {
+    let cleared = marks.cleared.meet(erasures);
+    ErasureMarks { cleared, finished: marks.finished.meet(erasures), ..marks.clone() }
 }
 
 /// What the node knows for the reports.
@@ -50,6 +64,7 @@ pub(super) struct KeyReports {
 impl Purges {
     /// Compares the notes with the replicas, and publishes the result. Returns what needs a purge now.
     pub(super) async fn survey_keys(&self, state: &mut KeyPurges) -> Result<KeysDue, StorageError> {
+        let is_resting = state.is_resting();
         let notes = match &mut state.notes {
             Some(notes) => notes,
             none => none.insert(self.with_store(|store| store.purged_keys()).await?),
@@ -89,7 +104,12 @@ impl Purges {
                 {
                     purged.clone_from(&applied);
                 }
-                if !purged.includes_purges_of(&applied) {
+                let is_due = match state.begun.get(&namespace) {
+                    _ if !is_resting => !purged.includes_purges_of(&applied),
+                    Some(begun) => !purged.includes_purges_of(&within(&applied, begun)),
+                    None => false,
+                };
+                if is_due {
                     due.insert((namespace, shard.id()), (shard.clone(), applied.clone()));
                 }
                 if !purged.of_incarnation(applied.incarnation).finished.covers_all(&listed.made) {
@@ -110,8 +130,11 @@ impl Purges {
         state.dirty.settle_except(|id| {
             unsettled.contains(&id) && self.shards.catalog().current().with_id(id).is_some()
         });
-        if state.rest_until.is_some_and(|until| Instant::now() < until) {
-            due.clear();
+        if !is_resting {
+            state.begun.clear();
+            for ((namespace, _), (_, marks)) in &due {
+                state.begun.entry(*namespace).or_default().join(&marks.cleared);
+            }
         }
         Ok(due)
     }
@@ -127,7 +150,7 @@ impl Purges {
             return Ok(());
         };
         let rest = Some(REST_FACTOR * duration).filter(|&rest| REST_MIN <= rest);
-        state.rest_until = rest.map(|rest| Instant::now() + rest.min(REST_MAX));
+        state.rest_until = state.rest_until.max(rest.map(|rest| Instant::now() + rest.min(REST_MAX)));
         let mut changed = BTreeMap::<_, PurgedKeys>::new();
         for ((namespace, shard), (replica, marks)) in purged {
             // The purge has skipped some steps for a replica that was closed or sealed meanwhile.
