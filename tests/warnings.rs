@@ -5,16 +5,11 @@ use tombolo_testing::markdown::read;
 use crate::docs::git_files;
 
 /// The warnings about a loss that are still followed by a success. Each is a fault, so this list may only shrink.
-const KNOWN_LOSSES: [(&str, usize); 9] = [
+const KNOWN_LOSSES: [(&str, usize); 4] = [
     ("src/commands/backup/at.rs", 1),
     ("src/commands/backup/follow.rs", 1),
     ("src/commands/backup/restore_as.rs", 1),
     ("src/commands/backup/verdict.rs", 1),
-    ("src/tools/sink/delivery/sender.rs", 1),
-    ("src/tools/sink/feed.rs", 1),
-    ("src/tools/sink/feed/snapshot.rs", 1),
-    ("src/tools/sink/monitor.rs", 1),
-    ("src/tools/sink/seal.rs", 2),
 ];
 
 #[test]

@@ -59,6 +59,11 @@ impl Consent {
         self
     }
 
+    /// Whether `--accept` names this harm. This is for a command that meets the harm only while it runs.
+    pub(crate) fn accepts(&self, harm: Harm) -> bool {
+        self.accept.contains(&harm)
+    }
+
     /// Refuses on a terminal, too, if `never_asks`.
     pub(crate) fn without_asking(self, never_asks: bool) -> Self {
         Self { never_asks, ..self }

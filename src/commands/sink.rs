@@ -3,6 +3,7 @@
 //! Not here: everything but options and output (`tombolo-sink`).
 
 use crate::connection::Connection;
+use crate::consent::{Consent, Harm};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{Format, json_list, show_instant, table_with_optional};
@@ -32,6 +33,7 @@ const URL_VARIABLE: &str = "TOMBOLO_HIDDEN_WEBHOOK";
 pub enum SinkCommand {
     Run(Box<RunSink>),
     Status(Box<SinkStatus>),
+    Delete(Box<DeleteSink>),
 }
 
 /// Runs a sink until it is interrupted
@@ -39,6 +41,10 @@ pub enum SinkCommand {
 /// Starts with a snapshot, and then delivers every change at least once, in order for each key. The
 /// position is the key NAME in the state namespace. Further processes with the same name wait, and take
 /// over when the first one stops.
+///
+/// A sink that cannot keep its receiver exact stops, and never asks. With `--accept loss`, it goes on with a
+/// new snapshot. With `--accept overwrite`, it also continues in another region. Dead letters need
+/// `--accept exposure`, because no erasure reaches them.
 #[derive(Clone, Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("receiver").required(true), after_long_help = "\
 Examples:
@@ -71,6 +77,8 @@ pub struct RunSink {
     /// Further names by which Prometheus reaches that address, besides the name of this machine
     #[arg(long, value_name = "NAMES", value_delimiter = ',', requires = "metrics_listen")]
     metrics_hosts: Vec<String>,
+    #[command(flatten)]
+    consent: Consent,
 
     /// Brokers, as host:port; repeat or separate by commas
     #[arg(
@@ -94,6 +102,9 @@ pub struct RunSink {
     /// Move keys to partitions that were added to the topic, although a replay is then inexact
     #[arg(long, conflicts_with = "webhook", help_heading = "Kafka")]
     use_added_partitions: bool,
+    /// Let Kafka's retention or compaction discard records that a replay of the topics needs
+    #[arg(long, conflicts_with = "webhook", help_heading = "Kafka")]
+    partial_topic: bool,
     /// Compress records
     #[arg(long, conflicts_with = "webhook", help_heading = "Kafka")]
     gzip: bool,
@@ -166,9 +177,15 @@ pub struct RunSink {
     /// Append refused events to this file (JSON Lines), and continue
     #[arg(long, value_name = "FILE", group = "refused", help_heading = "Refused events")]
     dead_letter_file: Option<PathBuf>,
-    /// Treat an event that is too large as refused, instead of sending it without its large values
+    /// Treat an event that is too large as refused, instead of first trying it without the replaced value
     #[arg(long, help_heading = "Refused events")]
     no_shorten: bool,
+    /// Send an event that is too large with placeholders instead of its large values
+    #[arg(long, conflicts_with = "no_shorten", help_heading = "Refused events")]
+    shorten_values: bool,
+    /// Name the keys of refused events in the log, where no erasure reaches them
+    #[arg(long, help_heading = "Refused events")]
+    log_keys: bool,
 
     /// Authorities of the receiver's certificate (PEM) [default: those of the system]
     #[arg(long, value_name = "FILE", help_heading = "TLS to the receiver")]
@@ -226,6 +243,26 @@ pub struct SinkStatus {
     connection: Connection,
 }
 
+/// Deletes the position of a stopped sink
+///
+/// The contacted region no longer keeps changes for the sink, and erasures no longer wait for it. A sink that
+/// runs under this name again starts with a snapshot.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_long_help = "\
+Examples:
+  tombolo sink delete search")]
+pub struct DeleteSink {
+    /// Name of the sink
+    name: String,
+    /// Namespace that keeps the position
+    #[arg(long, value_name = "NAME", default_value = STATE_NAMESPACE)]
+    state_namespace: String,
+    #[command(flatten)]
+    consent: Consent,
+    #[command(flatten)]
+    connection: Connection,
+}
+
 impl SinkCommand {
     /// Any part of a webhook's URL may be secret, and every user can read a command line. So this replaces the
     /// process by one that has the URL in its environment, which only its owner can read.
@@ -253,6 +290,7 @@ impl SinkCommand {
         match self {
             Self::Run(args) => &args.connection,
             Self::Status(args) => &args.connection,
+            Self::Delete(args) => &args.connection,
         }
     }
 }
@@ -261,6 +299,7 @@ pub(crate) async fn sink(command: &SinkCommand, io: &mut Io) -> Result<Exit, Fai
     match command {
         SinkCommand::Run(args) => run(args, io).await,
         SinkCommand::Status(args) => status(args, io).await,
+        SinkCommand::Delete(args) => delete(args, io).await,
     }
 }
 
@@ -276,16 +315,25 @@ async fn run(args: &RunSink, io: &mut Io) -> Result<Exit, Failure> {
         batch_size: args.batch_size,
         refusals: RefusalOptions {
             keeps_values: args.no_shorten,
+            shortens_values: args.shorten_values,
+            logs_keys: args.log_keys,
             skipped_ids: args.skip_event.clone(),
             skipped_max: args.skip_refused.unwrap_or(0),
             dead_letter_file: args.dead_letter_file.clone(),
         },
+        accepts_gaps: args.consent.accepts(Harm::Loss),
+        accepts_other_regions: args.consent.accepts(Harm::Overwrite),
         lease: args.lease,
         instance: args.instance.clone(),
         process: crate::lock::holder(),
     };
     let (log, mut lines) = tokio::sync::mpsc::channel(LOG_LINES);
     let sink = Sink::new(options, args.receiver(io)?, log)?;
+    let consent = args.consent.clone().without_asking(true);
+    if args.dead_letter_file.is_some() || args.dead_letter_topic.is_some() {
+        let text = "dead letters keep keys and values where no erasure reaches them";
+        consent.check(&[Harm::Exposure.of(text)], "delivered", io)?;
+    }
     let mut metrics = None;
     if let Some(address) = args.metrics_listen {
         let listener = (TcpListener::bind(address).await)
@@ -308,7 +356,31 @@ async fn run(args: &RunSink, io: &mut Io) -> Result<Exit, Failure> {
     while let Ok(line) = lines.try_recv() {
         print_log(&line, io);
     }
-    ended.map_err(|error| Failure::Other(error.to_string()))?.transpose()?;
+    let Some(Err(error)) = ended.map_err(|error| Failure::Other(error.to_string()))? else {
+        return Ok(Exit::Ok);
+    };
+    let harm = match error {
+        Error::Gap(_) => Some(Harm::Loss),
+        Error::OtherRegion(_) => Some(Harm::Overwrite),
+        _ => None,
+    };
+    let consequence = harm.map(|harm| harm.of(error.to_string()));
+    consent.check(consequence.as_slice(), "skipped", io)?;
+    Err(error.into())
+}
+
+async fn delete(args: &DeleteSink, io: &mut Io) -> Result<Exit, Failure> {
+    let DeleteSink { name, state_namespace, consent, connection } = args;
+    let (client, _) = connection.connect(io, None).await?;
+    let state = client.namespace(state_namespace);
+    if tombolo_sink::status(&state, Some(name)).await?.is_empty() {
+        return Err(Failure::Absent(format!("there is no sink `{name}`")));
+    }
+    let text = "unless you empty the receiver, it would keep the keys whose deletion the sink has \
+                not delivered, also if the sink starts again";
+    consent.check(&[Harm::Loss.of(text)], "deleted", io)?;
+    tombolo_sink::delete(&client, &state, name).await?;
+    writeln!(io.err, "deleted the position of the sink `{}`", printable(name))?;
     Ok(Exit::Ok)
 }
 
@@ -353,6 +425,8 @@ impl RunSink {
             dead_letter_topic: self.dead_letter_topic.clone(),
             has_schemas: self.schemas,
             uses_added_partitions: self.use_added_partitions,
+            allows_partial_topics: self.partial_topic,
+            accepts_gaps: self.consent.accepts(Harm::Loss),
             gzip: self.gzip,
             tls: (self.kafka_tls || tls != TlsOptions::default()).then_some(tls),
             sasl,
@@ -366,10 +440,11 @@ impl From<Error> for Failure {
             Error::Options(text) => Self::Usage(text),
             Error::Connect(error) => Self::of_connecting(error),
             Error::Database(error) => Self::Remote(error),
+            Error::Gap(_) | Error::OtherRegion(_) => Self::Unsafe(error.to_string()),
             Error::Refused(_)
             | Error::Event { .. }
             | Error::LeaseLost(_)
-            | Error::EventsLost(_)
+            | Error::StartOver(_)
             | Error::Other(_) => Self::Other(error.to_string()),
         }
     }

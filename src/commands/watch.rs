@@ -6,6 +6,7 @@
 mod consumer;
 
 use crate::connection::Connection;
+use crate::consent::{Consent, Harm};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::lines::escape;
@@ -47,6 +48,7 @@ const BATCH_BYTES_MAX: usize = 64 << 20;
 /// With --exec, runs a command for each batch of events, with their lines as its standard input. The
 /// position advances only when the command has succeeded, so it gets every event at least once. A
 /// pipe does not guarantee that: it loses the lines that a reader has not processed when it fails.
+/// So --position-file with a pipe needs `--accept loss`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -101,6 +103,8 @@ pub struct Watch {
     #[arg(long = "exec", value_name = "COMMAND", num_args = 1.., allow_hyphen_values = true)]
     pub command: Vec<OsString>,
     #[command(flatten)]
+    pub consent: Consent,
+    #[command(flatten)]
     pub connection: Connection,
 }
 
@@ -111,6 +115,12 @@ pub(crate) async fn watch(args: &Watch, io: &mut Io) -> Result<Exit, Failure> {
     let range = encoding.range(args.from.as_deref(), args.to.as_deref())?;
     let mut consumer = Consumer::new(&args.command)?;
     let token = args.token()?;
+    let is_piped = consumer.is_none() && !io.out_is_tty && !io.out_is_file;
+    if is_piped && args.position_file.is_some() && !args.consent.accepts(Harm::Loss) {
+        let text = "the saved position would cover lines that the reader of the output loses if it \
+                    fails; run the reader with --exec instead";
+        args.consent.check(&[Harm::Loss.of(text)], "watched", io)?;
+    }
     let (client, keys) = args.connection.connect(io, None).await?;
     let stream = args.open(keys.watch().prefix(prefix).range(range), token.clone());
     let mut interrupt = std::mem::replace(&mut io.interrupt, Box::pin(std::future::pending()));

@@ -99,7 +99,7 @@ def documents() -> Iterator[tuple[str, list[Event]]]:
     # No event deletes `a`.
     tombolo("ctl namespace delete items --yes")
     tombolo("ctl namespace create items --rule json")
-    tombolo("delete items -n sinks")
+    tombolo("sink delete items --accept loss")
     for key, n in ((b"b", 10), (b"\xfe", 1), (b"\xff", 2)):
         tombolo(f'put -n items --key-encoding hex {key.hex()} {{"n":{n}}}')
     with webhook.sink():

@@ -28,6 +28,7 @@ def node():
     use_namespace("default")
     options = ["--listen", f"127.0.0.1:{BASE_PORT}", "--data-dir", WORK / "data", "--shards", "2"]
     options += ["--set", "storage.ballast_bytes=0", "--set", "watch.history_time=0s"]
+    options += ["--set", "replication.change_log_bytes=8MiB"]
     log = WORK / "node.log"
     with process(log, TOMBOLO, "server", *options):
         wait_until("the node", lambda: "node started" in log.read_text(), log)

@@ -21,6 +21,7 @@ ROOT, AUTHORITY, CERTIFICATE = (WORK / f"{name}.crt" for name in ("root", "autho
 KEY = WORK / "receiver.key"
 IDENTITY = ["--receiver-cert", CERTIFICATE, "--receiver-key", KEY]
 TLS_OPTIONS = ["--receiver-ca", AUTHORITY, *IDENTITY]
+ACCEPT_LOSS = ["--accept", "loss"]
 
 slow = pytest.mark.skipif("TOMBOLO_FULL_SIZE" not in os.environ, reason="it runs only at the full size")
 
@@ -102,7 +103,7 @@ def sink(name, *options):
         assert started.wait(TIMEOUT) == 0, LOG.read_text()
 
 
-def fails(text, name, *options):
+def fails(text, name, *options, code=1):
     with start(name, *options) as started:
-        assert started.wait(TIMEOUT) == 1, LOG.read_text()
+        assert started.wait(TIMEOUT) == code, LOG.read_text()
         assert text in LOG.read_text(), LOG.read_text()

@@ -79,7 +79,7 @@ def test_the_schema_describes_every_member(feed):
         ("set", [["mutate", "k", "insert=a"]]),
     ]:
         run(TOMBOLO, "ctl", "namespace", "create", f"typed-{rule}", "--rule", rule)
-        with sink(f"typed-{rule}", *options[1:], "--schemas", "-n", f"typed-{rule}"):
+        with sink(f"typed-{rule}", *options[1:], "--schemas", "--accept", "loss", "-n", f"typed-{rule}"):
             count = len(events(feed.name)) + len(writes)
             for write in writes:
                 run(TOMBOLO, *write, "-n", f"typed-{rule}")

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from brokers import FRONT, configure, create_topic, events, keys, login, records
+from brokers import COMPACTED, FRONT, configure, create_topic, events, keys, login, records
 from harness import LOG, TOMBOLO, fails, load, run, sink, slow, status, wait_until
 
 KEYS = [f"key-{'x' * (number % 7)}{number}" for number in range(40)]
@@ -43,7 +43,7 @@ def test_changes_tombstones_and_notices(feed):
 
 @pytest.mark.parametrize("idempotence", ["granted", pytest.param("denied", marks=slow), "absent"])
 def test_no_change_overtakes_a_refused_one(feed, front, idempotence):
-    feed.create(count=1, settings={"max.message.bytes": "262144"})
+    feed.create(count=1, settings={**COMPACTED, "max.message.bytes": "262144"})
     front.idempotence, options = idempotence, feed.to(*login(FRONT))
     run(TOMBOLO, "put", "report", '{"version": 0}')
     with sink(*options):
@@ -63,7 +63,7 @@ def test_no_change_overtakes_a_refused_one(feed, front, idempotence):
 
 
 def test_gzip_lets_a_value_above_the_topics_limit_through(feed):
-    options = feed.create(settings={"max.message.bytes": "20000"})
+    options = feed.create(settings={**COMPACTED, "max.message.bytes": "20000"})
     load({"large": "x" * 30_000})
     with sink(*options, "--gzip"):
         assert [it["after"] for it in events(feed.name)] == [{"key": "large", "value_text": "x" * 30_000}]
@@ -71,7 +71,7 @@ def test_gzip_lets_a_value_above_the_topics_limit_through(feed):
 
 @slow
 def test_the_largest_values(feed):
-    options, noise = feed.create(), random.Random(1).randbytes
+    options, noise = [*feed.create(), "--shorten-values"], random.Random(1).randbytes
     values = [noise(600_000), noise(600_000), noise(1 << 20)]
     with sink(*options):
         for value in values:
@@ -100,15 +100,15 @@ def test_the_largest_siblings(feed):
     # JSON needs six bytes for a control character.
     for value in (b"\1" * (1 << 20), random.Random(1).randbytes(1 << 20)):
         run(TOMBOLO, "put", "large", "-", f"--context-token={context}", data=value)
-    with sink(*options, "--gzip"):
+    with sink(*options, "--gzip", "--shorten-values"):
         assert [it["after"] for it in events(feed.name)] == [SHORT]
         assert int(re.search(r"with (\d+) bytes", LOG.read_text())[1]) > 8 << 20
 
 
 def test_dead_letters(feed):
-    options = [*feed.create(settings={"max.message.bytes": "20000"}), "--no-shorten"]
+    options = [*feed.create(settings={**COMPACTED, "max.message.bytes": "20000"}), "--accept", "exposure"]
     load({"bad": "x" * 30_000, **dict.fromkeys(KEYS, "v")})
-    fails('of {"key":"bad"}: it is too large', *options)
+    fails('of {"key":"bad"}: it is too large', *options, "--log-keys")
     fails("the topic dead does not exist", *options, "--dead-letter-topic", "dead")
     create_topic("dead")
     with sink(*options, "--dead-letter-topic", "dead"):

@@ -1,4 +1,4 @@
-"""A consumer that replays a topic ends with the namespace's contents, or the sink says why it cannot."""
+"""A consumer that replays a topic ends with the namespace's contents, or the sink stops and says why it cannot."""
 
 import json
 import shutil
@@ -14,13 +14,27 @@ from brokers import (
     configure,
     create_topic,
     events,
-    keys,
     partitions,
     records,
     replay,
     second_broker,
 )
-from harness import LOG, TOMBOLO, WORK, load, process, run, sink, slow, start, status, wait_for_log, wait_until
+from harness import (
+    ACCEPT_LOSS,
+    LOG,
+    TOMBOLO,
+    WORK,
+    fails,
+    load,
+    process,
+    run,
+    sink,
+    slow,
+    start,
+    status,
+    wait_for_log,
+    wait_until,
+)
 
 VALUES = {f"key-{number}": "v" for number in range(20)}
 
@@ -44,7 +58,7 @@ def recreate(topic, count):
 def test_a_topic_that_is_created_again_gets_a_snapshot(feed, moment):
     options, expected = feed.create(), dict(VALUES)
     load(VALUES)
-    with sink(*options):
+    with sink(*options, *ACCEPT_LOSS):
         if moment != "stopped":
             recreate(feed.name, 4)
             if moment == "busy":
@@ -53,7 +67,9 @@ def test_a_topic_that_is_created_again_gets_a_snapshot(feed, moment):
             wait_for_log("the snapshot is delivered", 2)
     if moment == "stopped":
         recreate(feed.name, 2)
-        with sink(*options):
+        fails("add --accept loss", *options, code=4)
+        assert records(feed.name) == []
+        with sink(*options, *ACCEPT_LOSS):
             wait_for_log("the snapshot is delivered")
     assert "was created again" in LOG.read_text()
     assert replay(feed.name) == expected
@@ -73,7 +89,7 @@ def test_a_partition_that_loses_records_moves_no_key(feed):
         ask("create_partitions", admin.NewPartitions(feed.name, 7))
         wait_until("the partitions", lambda: len(partitions(feed.name)) == 7)
     edit_position(feed, lambda it: it["topic"].update(ends=[1000, 1000]))
-    with sink(*options):
+    with sink(*options, *ACCEPT_LOSS):
         wait_for_log("the snapshot is delivered")
         wait_for_warning(feed, "records from before the snapshot")
     assert [it.partition() < 2 for it in records(feed.name)] == [True] * 2 * len(VALUES)
@@ -95,17 +111,18 @@ def test_a_position_of_an_earlier_release_and_a_crash_are_no_flaws(feed):
     assert warnings(feed) == ""
     assert [it["type"] for it in events(f"{feed.name}.notices")].count("snapshot_started") == 1
     edit_position(feed, lambda it: it.pop("topic"))
-    with sink(*options, "--schemas"):
-        wait_for_warning(feed, "only some of its records have schemas")
+    fails("only some of its records have schemas", *options, "--schemas", code=4)
 
 
-def test_deleted_records_and_missed_changes_are_warned_of(feed):
+def test_deleted_records_and_shortened_changes_need_options(feed):
     options = feed.create(count=1, settings={"retention.ms": "-1", "max.message.bytes": "20000"})
     load({"large": "x" * 30_000, **VALUES})
-    with sink(*options):
+    fails("it is too large", *options)
+    with sink(*options, "--shorten-values"):
         wait_for_warning(feed, "sent without their values")
     ask("delete_records", TopicPartition(feed.name, 0, 1))
-    with sink(*options):
+    fails("has deleted the oldest records", *options)
+    with sink(*options, "--partial-topic"):
         wait_for_warning(feed, "has deleted the oldest records")
     # The stored warnings do not wait for Kafka.
     with start(*feed.to("--kafka", SECOND)):
@@ -113,7 +130,7 @@ def test_deleted_records_and_missed_changes_are_warned_of(feed):
 
 
 @slow
-def test_a_new_snapshot_of_a_shard_is_warned_of(feed):
+def test_a_new_snapshot_of_a_shard_needs_consent(feed):
     options = feed.create()
     load(VALUES)
     with sink(*options):
@@ -131,24 +148,28 @@ def test_a_new_snapshot_of_a_shard_is_warned_of(feed):
         return "HISTORY_GONE" in log.read_text()
 
     wait_until("a trimmed log", is_trimmed)
-    with sink(*options):
+    fails("add --accept loss", *options, code=4)
+    with sink(*options, *ACCEPT_LOSS):
         wait_for_warning(feed, "a new snapshot may have missed deletions")
 
 
-def test_another_topic_and_an_old_topic_are_warned_of(feed):
+def test_another_topic_and_an_old_topic_need_consent(feed):
     options = feed.create()
     load(VALUES)
     with sink(*options):
         pass
     create_topic("other")
-    with sink(feed.name, "--kafka", PLAIN, "--topic", "other", "--notice-topic", f"{feed.name}.notices"):
-        load({"late": "v"})
-        wait_for_warning(feed, "it lacks the keys")
-        wait_until("the change", lambda: keys("other") == ["late"])
-    run(TOMBOLO, "delete", feed.name, "-n", "sinks")
-    with sink(*options):
+    other = [feed.name, "--kafka", PLAIN, "--topic", "other", "--notice-topic", f"{feed.name}.notices"]
+    fails("the topic other lacks the keys", *other, code=4)
+    with sink(*other, *ACCEPT_LOSS):
+        wait_for_log("the snapshot is delivered")
+    assert replay("other") == VALUES
+    assert warnings(feed) == ""
+    run(TOMBOLO, "sink", "delete", feed.name, *ACCEPT_LOSS)
+    fails("records from before the snapshot", *options, code=4)
+    with sink(*options, *ACCEPT_LOSS):
         wait_for_warning(feed, "records from before the snapshot")
-    with sink(*options, "--schemas"):
+    with sink(*options, "--schemas", *ACCEPT_LOSS):
         wait_for_warning(feed, "only some of its records have schemas")
     assert "records from before the snapshot" in warnings(feed)
 
@@ -171,19 +192,18 @@ def test_added_partitions_move_no_key_unless_asked(feed):
     assert max(it.partition() for it in records(feed.name)) > 1
 
 
-def test_retention_and_compaction_are_warned_of(feed):
+def test_retention_and_compaction_need_an_option(feed):
     options = feed.create("set", settings={})
     run(TOMBOLO, "mutate", "small", "insert=a")
-    with sink(*options):
+    fails("retention.ms deletes", *options)
+    with sink(*options, "--partial-topic"):
         wait_for_warning(feed, "retention.ms deletes")
-    for topic in (feed.name, f"{feed.name}.notices"):
-        configure(topic, "cleanup.policy", "compact")
-    with sink(*options):
-        wait_for_warning(feed, "compaction drops notices")
-        assert "replay" not in warnings(feed)
-        for first in range(0, 300, 50):
-            run(TOMBOLO, "mutate", "large", *(f"insert={it}" for it in range(first, first + 50)))
-        wait_for_warning(feed, "compaction keeps only one element")
+    configure(feed.name, "cleanup.policy", "compact")
+    for first in range(0, 300, 50):
+        run(TOMBOLO, "mutate", "large", *(f"insert={it}" for it in range(first, first + 50)))
+    fails("compaction keeps only one element", *options)
+    configure(f"{feed.name}.notices", "cleanup.policy", "compact")
+    fails("compaction drops notices", *options)
 
 
 @slow
@@ -234,7 +254,7 @@ def test_a_broker_that_stops_and_loses_its_disk(feed):
             wait_for_log("the snapshot is delivered")
             second.terminate()
             second.wait()
-    with sink(*options):
+    with sink(*options, *ACCEPT_LOSS):
         load({"late": "v"})
         wait_for_log(f"partition 0 of the topic {feed.name} has no leader")
         shutil.rmtree(WORK / "second/data" / f"{feed.name}-0")

@@ -123,7 +123,7 @@ def test_webhook_in_the_standard_format() -> None:
 def test_webhook_that_refuses_a_size_without_reading() -> None:
     receiver = Receiver()
     run(TOMBOLO, "put", "huge", "-", data=b"\1" * (1 << 20))
-    with sink("huge", "--prefix", "huge", *receiver.options):
+    with sink("huge", "--prefix", "huge", "--shorten-values", *receiver.options):
         rows = [event.get("after") for it in receiver.requests for event in json.loads(it.body)]
         assert {"key": "huge", "value_text": "__debezium_unavailable_value", "omitted": True} in rows, rows
 

@@ -111,7 +111,8 @@ mod real_time {
         // More than a pipe buffers.
         server.client.namespace("default").put("k", vec![b'v'; 500_000]).await.unwrap();
         let position = server.dir.path().join("position");
-        let watch = ["watch", "--snapshot", "--position-file", position.to_str().unwrap()];
+        let position = position.to_str().unwrap();
+        let watch = ["watch", "--snapshot", "--accept=loss", "--position-file", position];
         for (arguments, signal) in [
             (&["scan"][..], Signal::INT),
             (&["get", "k"], Signal::INT),

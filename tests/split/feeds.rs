@@ -19,7 +19,7 @@ use tombolo_testing::{
 };
 
 use super::watchers::{Consumer, Sink, next, rows, text};
-use crate::values::sink::harness::{Webhook, create, key_of};
+use crate::values::sink::harness::{Webhook, create, end_registration, key_of};
 
 const NAME: &str = "default";
 /// The reset sequence after one doubling.
@@ -138,6 +138,7 @@ async fn a_trimmed_child_resets_the_keys_that_are_stored_under_its_parent() {
     drop(stream);
     sink.wait_until_streaming(&cluster, &rows(&us, NAME).await).await;
     sink.process.end_with(Signal::TERM).await.succeeds();
+    end_registration(&us, NAME, "copy").await;
 
     keys.delete(&gone).await.unwrap();
     let filler = cluster.keys_in(ShardId(1), "filler", 1).remove(0);
@@ -158,7 +159,7 @@ async fn a_trimmed_child_resets_the_keys_that_are_stored_under_its_parent() {
         (consumer.rows(), stream.reset_reason(0)),
         (data.clone(), Some(ResetReason::HistoryGone))
     );
-    Sink::start(&program(), &cluster, "copy", sink.webhook)
+    Sink::start_at(&program(), &cluster.addresses("us")[0], "copy", sink.webhook, "--accept loss")
         .wait_until_streaming(&cluster, &data)
         .await;
     cluster.stop().await;
@@ -258,11 +259,15 @@ async fn a_reset_in_a_region_that_has_not_split_removes_the_keys_of_another_regi
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     create(&[&us, &eu], "sinks", Rule::Lww).await;
     let (keys, positions) = (us.namespace(NAME), us.namespace("sinks"));
-    let in_eu = |webhook| Sink::start_at(&program(), &cluster.addresses("eu")[0], "copy", webhook);
+    let start_in = |region: &str, webhook| {
+        let endpoint = &cluster.addresses(region)[0];
+        Sink::start_at(&program(), endpoint, "copy", webhook, "--accept loss,overwrite")
+    };
     keys.put("kept", "v").ack_regions(1).await.unwrap();
     let mut sink = Sink::start(&program(), &cluster, "copy", Webhook::start().await);
     sink.wait_until_streaming(&cluster, &rows(&us, NAME).await).await;
     sink.process.end_with(Signal::TERM).await.succeeds();
+    end_registration(&us, NAME, "copy").await;
     let old_position = positions.get("copy").await.unwrap().value().unwrap().clone();
     let old_token = token_of_now(&keys).await;
     wait_until("the log is trimmed", async || {
@@ -275,7 +280,7 @@ async fn a_reset_in_a_region_that_has_not_split_removes_the_keys_of_another_regi
     keys.put("filler", "last").await.unwrap();
     wait_until_equal(&us, &eu, NAME).await;
     wait_until_equal(&us, &eu, "sinks").await;
-    let mut sink = in_eu(sink.webhook);
+    let mut sink = start_in("eu", sink.webhook);
     sink.wait_until_streaming(&cluster, &rows(&us, NAME).await).await;
 
     cluster.suspend_splits_before("us", Some(SplitStep::Seal));
@@ -288,7 +293,7 @@ async fn a_reset_in_a_region_that_has_not_split_removes_the_keys_of_another_regi
 
     // The position in `us` lags behind, and names no child.
     positions.put("copy", old_position).await.unwrap();
-    let sink = Sink::start(&program(), &cluster, "copy", sink.webhook);
+    let sink = start_in("us", sink.webhook);
     sink.wait_until_streaming(&cluster, &rows(&us, NAME).await).await;
     cluster.stop().await;
 }

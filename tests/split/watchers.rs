@@ -86,7 +86,7 @@ impl Sink {
         name: &'static str,
         webhook: Webhook,
     ) -> Self {
-        Self::start_at(program, &cluster.addresses("us")[0], name, webhook)
+        Self::start_at(program, &cluster.addresses("us")[0], name, webhook, "")
     }
 
     pub(super) fn start_at(
@@ -94,8 +94,9 @@ impl Sink {
         endpoint: &str,
         name: &'static str,
         webhook: Webhook,
+        more: &str,
     ) -> Self {
-        let line = format!("sink run {name} -n default --webhook {}", webhook.url);
+        let line = format!("sink run {name} -n default --webhook {} {more}", webhook.url);
         let process = Invocation::of(program).words(&line).at(endpoint).spawn();
         Self { name, webhook, process }
     }
@@ -356,6 +357,7 @@ mod slow {
         sink.wait_until_streaming(&new, &[("kept".into(), "v".into())].into()).await;
 
         // What is left of an encrypted position whose key is gone.
+        record["life"] = Value::Null;
         record["position"]["token"] = json!("");
         record["position"]["first_generation"] = json!(1);
         for id in ["0", "1", "2"] {

@@ -3,6 +3,7 @@
 mod erasure;
 mod events;
 mod failures;
+mod gaps;
 pub(crate) mod harness;
 mod lease;
 mod moves;

@@ -80,7 +80,7 @@ async fn a_watch_saves_its_token_on_interrupt_and_resumes_from_it() {
     let file = directory.path().join("pos");
     region.script_watches([scripted_events(), vec![Ok(response("t9", vec![checkpoint()]))]]);
     let first = line("watch --snapshot --limit 3 -o raw --position-file").word(&file);
-    let output = first.at(&region).await;
+    let output = first.on_tty().at(&region).await;
     assert_eq!((output.exit, output.out.as_slice()), (Exit::Ok, &b"a\na\na\n"[..]));
     assert_eq!(std::fs::read_to_string(&file).expect("saved"), "dDI=\n");
 
@@ -91,12 +91,26 @@ async fn a_watch_saves_its_token_on_interrupt_and_resumes_from_it() {
         }
     };
     let again = line("watch --snapshot --position-file").word(&file).interrupted_by(interrupt);
-    let output = again.at(&region).await;
+    let output = again.on_tty().at(&region).await;
     assert_eq!(output.exit, Exit::Interrupted);
     assert!(output.err.starts_with("resume token: "), "{}", output.err);
     let starts: Vec<_> = region.watch_requests().into_iter().map(|(_, sent)| sent.start).collect();
     let snapshot = Some(Start::Snapshot(proto::Snapshot {}));
     assert_eq!(starts, [snapshot, Some(Start::ResumeToken("t2".into()))]);
+}
+
+#[tokio::test]
+async fn a_position_is_saved_behind_a_pipe_only_with_consent() {
+    let region = Region::start(1).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("pos");
+    region.script_watches([scripted_events()]);
+    let refused = line("watch --limit 3 --position-file").word(&file).at(&region).await;
+    assert!(refused.err.contains("--exec instead; to go ahead anyway"), "{refused:?}");
+    assert!(refused.exit != Exit::Ok && !file.exists() && region.watch_requests().is_empty());
+    let accepted = line("watch --limit 3 --accept loss --position-file").word(&file);
+    assert_eq!(accepted.at(&region).await.exit, Exit::Ok);
+    assert_eq!(read(directory.path(), "pos"), "dDI=\n");
 }
 
 #[tokio::test]
@@ -106,7 +120,7 @@ async fn a_token_file_without_an_access_token_holds_the_position() {
     let file = directory.path().join("pos");
     let watch = async || {
         region.script_watches([scripted_events()]);
-        line("watch --limit 3 -o raw --token-file").word(&file).at(&region).await
+        line("watch --limit 3 -o raw --accept loss --token-file").word(&file).at(&region).await
     };
     for _ in 0..2 {
         let output = watch().await;
@@ -174,8 +188,11 @@ async fn a_position_file_may_be_empty_or_saved_by_an_editor() {
     ] {
         std::fs::write(&file, content).expect("written");
         region.script_watches([scripted_events()]);
-        let output =
-            line("watch --snapshot --limit 3 --position-file").word(&file).at(&region).await;
+        let output = line("watch --snapshot --limit 3 --position-file")
+            .word(&file)
+            .on_tty()
+            .at(&region)
+            .await;
         assert_eq!(output.exit, Exit::Ok, "{}", output.err);
         assert_eq!(region.watch_requests().pop().expect("a request").1.start, Some(start));
     }

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 pub(crate) use sender::Sender;
 
 use crate::{
-    Error, Result,
+    Result,
     feed::Part,
     lease::Lease,
     monitor::Monitor,
@@ -50,14 +50,7 @@ impl Delivery<'_> {
             {
                 part.append(next);
             }
-            let result = Box::pin(self.deliver(&mut part)).await;
-            if let Err(Error::EventsLost(_)) = result {
-                *self.lease.position.lock() =
-                    Position { topic: self.sender.topic(), ..part.position.start_over() };
-                self.lease.save().await?;
-                self.monitor.update(|it| it.resets += 1);
-            }
-            result?;
+            Box::pin(self.deliver(&mut part)).await?;
         }
     }
 

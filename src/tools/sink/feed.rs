@@ -151,6 +151,9 @@ impl Feed {
 
     /// Returns after an error, or when the delivery has ended.
     pub(crate) async fn run(mut self) -> Result<()> {
+        if let Some(cause) = self.position.gap.take() {
+            self.pass_gap(cause)?;
+        }
         let mut chunks = self.open()?.ready_chunks(CHUNK_ITEMS);
         if self.position.token.is_empty() {
             self.part.push(self.encoder.first_snapshot(self.position.shard(0).generation));
@@ -170,7 +173,7 @@ impl Feed {
                 Box::pin(self.process(begun, &reasons)).await?;
             }
             if was_exact && !self.encoder.is_exact() {
-                self.monitor.log(Warning::KnownLoss.of(INEXACT));
+                self.monitor.log(Warning::Advice.of(INEXACT));
             }
         }
         Ok(())
@@ -194,12 +197,21 @@ impl Feed {
         }
     }
 
+    /// The position stays unless the operator accepts the gap, because a corrected cluster key makes it usable again.
     fn unusable_position(&self, cause: &str) -> Error {
-        let Options { name, state_namespace, .. } = &*self.options;
-        Error::Other(format!(
-            "the stored position is not usable: {cause}; to start with a new snapshot, run \
-             `tombolo delete {name} -n {state_namespace}`"
-        ))
+        let cause = format!("the stored position is not usable: {cause}");
+        if self.options.accepts_gaps { Error::StartOver(cause) } else { Error::Gap(cause) }
+    }
+
+    /// Fails unless the operator accepts that a new snapshot takes the place of changes.
+    fn pass_gap(&self, cause: String) -> Result<()> {
+        let gap = Error::Gap(cause);
+        if !self.options.accepts_gaps {
+            return Err(gap);
+        }
+        self.monitor.log(Warning::Accepted.of(format!("{gap}; a new snapshot follows")));
+        self.monitor.update(|progress| progress.resets += 1);
+        Ok(())
     }
 
     async fn process(
@@ -235,7 +247,7 @@ impl Feed {
                         Box::pin(self.snapshot_done(*shard, *shards_left == 0)).await?;
                     }
                     WatchEvent::Reset { shard, .. } => {
-                        self.reset(*shard, reasons.get(shard).copied().unwrap_or_default())
+                        self.reset(*shard, reasons.get(shard).copied().unwrap_or_default())?;
                     }
                     WatchEvent::Checkpoint { shards_waiting } => self.checkpoint(*shards_waiting),
                 }

@@ -4,20 +4,22 @@
 //! if it sees no write for the whole lease. The owner stops after two thirds of that time, counted from
 //! before its last write. So no clocks are compared.
 //!
-//! The record replicates, so a process in another region waits, too. During a partition, each side can
-//! have an owner. Afterwards, one of them finds the other's record, and stops.
+//! The record replicates, but only the region that has stored it knows that it is the latest. So a process in another
+//! region does not take over, unless the operator accepts that. During a partition, each side can then have an owner.
+//! Afterwards, one of them finds the other's record, and stops.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
-use tombolo_client::{Dot, Keyspace, Version};
+use tombolo_client::{Dot, Keyspace, Version, proto::GetClusterResponse};
 
 use crate::{
     Error, Options, Result,
     monitor::Monitor,
     now_ms,
-    position::{FORMAT, Owner, Position, Record, Stored},
+    position::{FORMAT, Owner, Position, Record, RegionLife, Topic},
+    run::tree_of,
     seal::Sealer,
 };
 
@@ -31,6 +33,10 @@ pub(crate) struct Lease<'a> {
     options: &'a Options,
     owner: &'a Owner,
     monitor: &'a Monitor,
+    region: String,
+    life: RegionLife,
+    /// That of the last write.
+    stored_token: Mutex<String>,
     /// The position that the next write stores.
     pub(crate) position: Mutex<Position>,
     /// The dot of the record, if it exists. Locked during a write.
@@ -39,23 +45,40 @@ pub(crate) struct Lease<'a> {
 }
 
 impl<'a> Lease<'a> {
-    /// Waits until no other process has the lease, and takes it.
+    /// Waits until no other process has the lease, and takes it. `held_in`: where this process has last had it.
     pub(crate) async fn acquire(
         keys: Keyspace,
         sealer: Sealer,
         options: &'a Options,
         owner: &'a Owner,
         monitor: &'a Monitor,
-        shard_count: u32,
+        cluster: &GetClusterResponse,
+        held_in: Option<&str>,
     ) -> Result<Self> {
-        let (position, dot) = (Mutex::default(), tokio::sync::Mutex::default());
-        let held_until = Mutex::new(Instant::now());
-        let lease = Self { keys, sealer, options, owner, monitor, position, dot, held_until };
+        let lease = Self {
+            keys,
+            sealer,
+            options,
+            owner,
+            monitor,
+            region: cluster.region.clone(),
+            life: RegionLife::of(cluster),
+            stored_token: Mutex::default(),
+            position: Mutex::default(),
+            dot: tokio::sync::Mutex::default(),
+            held_until: Mutex::new(Instant::now()),
+        };
+        let start = || Position::start(tree_of(cluster).founding().into(), now_ms());
         loop {
-            let (dot, stored) = lease.wait_until_free().await?.unzip();
-            let position = stored.map(|it| lease.sealer.open(it, monitor));
-            *lease.position.lock() =
-                position.unwrap_or_else(|| Position::start(shard_count, now_ms()));
+            let (dot, record) = lease.wait_until_free().await?.unzip();
+            *lease.position.lock() = match (record, held_in) {
+                (Some(record), _) => lease.position_of(record),
+                (None, Some(region)) => {
+                    lease.check_region(region)?;
+                    start().after_gap("its position was deleted, or has not reached this region")
+                }
+                (None, None) => start(),
+            };
             *lease.dot.lock().await = dot;
             match lease.write(Some(owner)).await {
                 Ok(()) => return Ok(lease),
@@ -65,20 +88,42 @@ impl<'a> Lease<'a> {
         }
     }
 
-    /// Returns the stored position, if there is one.
-    async fn wait_until_free(&self) -> Result<Option<(Dot, Stored)>> {
+    fn position_of(&self, record: Record) -> Position {
+        let position = self.sealer.open(record.stored, self.monitor);
+        let is_other_life = record.life.is_some_and(|life| life.differs_from(self.life));
+        if record.report.region == self.region && is_other_life {
+            return position.after_gap("its region was recovered, restored or created again");
+        }
+        position
+    }
+
+    fn check_region(&self, last: &str) -> Result<()> {
+        if last == self.region || last.is_empty() || self.options.accepts_other_regions {
+            return Ok(());
+        }
+        Err(Error::OtherRegion(last.to_owned()))
+    }
+
+    pub(crate) fn stored_token(&self) -> String {
+        self.stored_token.lock().clone()
+    }
+
+    /// Returns the record, if there is one.
+    async fn wait_until_free(&self) -> Result<Option<(Dot, Record)>> {
         let mut unchanged: Option<(Dot, Instant)> = None;
         loop {
             let asked = Instant::now();
             let got = self.keys.get(&self.options.name).await?;
             let Some(version) = got.versions.first() else { return Ok(None) };
             let record = self.decode(version)?;
-            let other = record.owner.filter(|it| it.id != self.owner.id && !self.is_instance(it));
-            let Some(other) = other else { return Ok(Some((version.dot, record.stored))) };
+            self.check_region(&record.report.region)?;
+            let is_other = |owner: &Owner| owner.id != self.owner.id && !self.is_instance(owner);
+            let other = record.owner.clone().filter(is_other);
+            let Some(other) = other else { return Ok(Some((version.dot, record))) };
             match unchanged {
                 Some((dot, since)) if dot == version.dot => {
                     if Duration::from_millis(other.lease_ms) <= asked.duration_since(since) {
-                        return Ok(Some((dot, record.stored)));
+                        return Ok(Some((dot, record)));
                     }
                 }
                 Some(_) => unchanged = Some((version.dot, Instant::now())),
@@ -118,6 +163,13 @@ impl<'a> Lease<'a> {
         }
     }
 
+    /// Replaces the position by the start of a snapshot of all shards, with a gap before it.
+    pub(crate) async fn start_over(&self, topic: Option<Topic>, cause: &str) -> Result<()> {
+        let last = Position { topic, ..self.position.lock().clone() };
+        *self.position.lock() = last.after_gap(cause);
+        self.write(Some(self.owner)).await
+    }
+
     /// Stores the position at intervals, until that fails.
     pub(crate) async fn renew(&self) -> Error {
         let interval = SAVE_INTERVAL_MAX.min(self.options.lease / 6);
@@ -149,13 +201,16 @@ impl<'a> Lease<'a> {
     async fn write(&self, owner: Option<&Owner>) -> Result<()> {
         let Options { name, namespace, prefix, lease, .. } = self.options;
         let mut dot = self.dot.lock().await;
+        let position = self.position.lock().clone();
+        let token = position.token.clone();
         let record = Record {
             format: FORMAT,
             namespace: namespace.clone(),
             prefix: tombolo_json::base64(prefix),
             owner: owner.cloned(),
-            stored: self.sealer.seal(self.position.lock().clone())?,
+            stored: self.sealer.seal(position)?,
             report: self.monitor.report(),
+            life: Some(self.life),
         };
         let value = serde_json::to_vec(&record).map_err(|error| Error::Other(error.to_string()))?;
         loop {
@@ -167,6 +222,7 @@ impl<'a> Lease<'a> {
             let outcome = commit.put(name, &value).await?;
             if let Some(written) = outcome.results.first() {
                 *dot = Some(written.dot);
+                *self.stored_token.lock() = token;
                 *self.held_until.lock() = sent + *lease * 2 / 3;
                 return Ok(());
             }

@@ -7,8 +7,10 @@
 //! * A stored position covers only events that the receiver has acknowledged, or that were set aside.
 //! * A batch is sent only after the previous one was acknowledged.
 //! * An event is skipped only if the operator has asked for that. Skipping and shortening are logged and counted.
-//! * A receiver that applies the changes of each key in order ends up with the region's data.
-//! * Values and secrets are in no log line, metric or error, and keys in no metric or stored report.
+//! * A receiver that applies the changes of each key in order ends up with the region's data. Where that could fail,
+//!   the sink stops before it sends anything inexact, unless the operator has accepted that.
+//! * Values and secrets are in no log line, metric or error. Keys are in no metric or stored report, and in the log
+//!   only on request.
 //! * From release level 3 on, a position with keys is stored only encrypted (`seal`).
 //!
 //! Not here: the command line (`tombolo-commands`). `docs/reference/sinks.md` describes the events.
@@ -22,6 +24,7 @@ mod namespaces;
 mod position;
 mod receiver;
 mod refusal;
+mod registration;
 mod run;
 mod seal;
 mod status;
@@ -38,7 +41,7 @@ pub use receiver::{
 };
 pub use refusal::RefusalOptions;
 pub use run::Sink;
-pub use status::{Report, State, Status, status};
+pub use status::{Report, State, Status, delete, status};
 
 /// The pauses after failures of a region or of the receiver.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
@@ -58,6 +61,10 @@ pub struct Options {
     /// The maximum number of events in a batch.
     pub batch_size: usize,
     pub refusals: RefusalOptions,
+    /// Whether the sink goes on with a new snapshot, instead of stopping with [`Error::Gap`].
+    pub accepts_gaps: bool,
+    /// Whether the sink continues from a position of another region, instead of [`Error::OtherRegion`].
+    pub accepts_other_regions: bool,
     /// How long other processes of this sink wait after this one has crashed.
     pub lease: Duration,
     /// A process replaces one with the same instance name without waiting.
@@ -77,11 +84,20 @@ pub enum Error {
     Refused(String),
     /// The receiver refuses one event.
     #[error(
-        "the receiver refuses event {id} of {key}: {reason}; the next start sends it again, unless \
-         you add `{}`; see also --dead-letter-topic and --dead-letter-file",
+        "the receiver refuses {event}: {reason}; the next start sends it again, unless you add \
+         `{}`; see also --log-keys, --dead-letter-topic, --dead-letter-file and --shorten-values",
         option_to_skip(.id)
     )]
-    Event { id: String, key: String, reason: String },
+    Event { id: String, event: String, reason: String },
+    /// The sink cannot deliver the changes after its position, for this cause.
+    #[error("the receiver could miss changes and keep deleted keys, because {0}")]
+    Gap(String),
+    /// The sink has last delivered from this region, which is not the contacted one.
+    #[error(
+        "the sink has delivered from region {0}, and may still run there; from another region, \
+         older changes could replace newer ones, and the receiver could keep writes that are lost"
+    )]
+    OtherRegion(String),
     /// No region has answered at the start.
     #[error(transparent)]
     Connect(tombolo_client::Error),
@@ -90,9 +106,9 @@ pub enum Error {
     /// The lease has expired, or another process has it. The sink then waits for it again.
     #[error("{0}")]
     LeaseLost(String),
-    /// The receiver no longer has events that it has acknowledged. The sink then starts over.
-    #[error("{0}, so all shards get a new snapshot; consumers may have missed changes")]
-    EventsLost(String),
+    /// The position is of no use any more. The next attempt finds a gap before a snapshot of all shards.
+    #[error("{0}")]
+    StartOver(String),
     #[error("{0}")]
     Other(String),
 }
@@ -101,13 +117,17 @@ impl Error {
     /// The text that is stored with the position. A message of the database may quote a key.
     fn summary(&self) -> String {
         match self {
+            Self::Database(error) if error.reason() == Some("NAMESPACE_NOT_FOUND") => {
+                "the namespace was deleted, and the receiver keeps its keys".to_owned()
+            }
             Self::Database(error) => {
                 let reason = error.reason().unwrap_or_else(|| error.code().description());
                 format!("{reason}; the sink's output has the details")
             }
             Self::Event { id, reason, .. } => {
-                format!("the receiver refuses event {id}: {reason}; the sink's output has its key")
+                format!("the receiver refuses event {id}: {reason}; see `{}`", option_to_skip(id))
             }
+            Self::Gap(_) => format!("{self}; to go ahead anyway, add --accept loss"),
             _ => self.to_string(),
         }
     }

@@ -84,7 +84,7 @@ impl Monitor {
     pub(crate) fn warn(&self, warnings: Vec<String>) {
         let known = &mut self.progress.lock().report.warnings;
         for warning in warnings.iter().filter(|it| !known.contains(it)) {
-            self.log(tombolo_text::Warning::KnownLoss.of(warning));
+            self.log(tombolo_text::Warning::Finding.of(warning));
         }
         *known = warnings;
     }

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Deserializer, Serialize};
-use tombolo_client::Dot;
+use tombolo_client::{Dot, proto::GetClusterResponse};
 
-use crate::{Error, Result, seal::Sealed, status::Report};
+use crate::{Error, Result, now_ms, seal::Sealed, status::Report};
 
 /// The version of [`Record`]. Readers ignore unknown fields, and refuse other versions.
 pub(crate) const FORMAT: u32 = 1;
@@ -21,6 +21,27 @@ pub(crate) struct Record {
     #[serde(flatten)]
     pub(crate) stored: Stored,
     pub(crate) report: Report,
+    /// Of the region that the report names. Releases before 0.7 omit it.
+    pub(crate) life: Option<RegionLife>,
+}
+
+/// Changes when a region is recovered, restored or created again. Its stored positions may then have gone back with its
+/// data, and do not tell what the receiver has. A number is 0 if it is unknown.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct RegionLife {
+    founding_id: u64,
+    incarnation: u64,
+}
+
+impl RegionLife {
+    pub(crate) fn of(cluster: &GetClusterResponse) -> Self {
+        Self { founding_id: cluster.founding_id, incarnation: cluster.incarnation.into() }
+    }
+
+    pub(crate) fn differs_from(self, other: Self) -> bool {
+        let differ = |one: u64, other: u64| one != 0 && other != 0 && one != other;
+        differ(self.founding_id, other.founding_id) || differ(self.incarnation, other.incarnation)
+    }
 }
 
 /// A position as it is stored.
@@ -75,6 +96,9 @@ pub(crate) struct Position {
     pub(crate) first_generation: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) topic: Option<Topic>,
+    /// Why this position does not follow what the receiver has, until the operator has accepted that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) gap: Option<String>,
 }
 
 /// What a sink has written to its topic of changes in Kafka.
@@ -144,14 +168,29 @@ impl Position {
             skipped: 0,
             first_generation: Some(generation),
             topic: None,
+            gap: None,
         }
     }
 
     /// The start of a snapshot that replaces everything up to this position.
     pub(crate) fn start_over(&self) -> Self {
+        self.start_over_from(0)
+    }
+
+    /// As [`Self::start_over`], for a receiver that may have more than this position covers.
+    pub(crate) fn after_gap(&self, cause: &str) -> Self {
+        let mut start = self.start_over_from(now_ms());
+        start.gap = Some(cause.to_owned());
+        if let Some(topic) = &mut start.topic {
+            topic.flaws.insert(Topic::MISSED_DELETIONS.to_owned());
+        }
+        start
+    }
+
+    fn start_over_from(&self, generation_min: u64) -> Self {
         let generation = self.shards.values().map(|it| it.generation).max().unwrap_or(0);
-        let start =
-            Self::before_snapshots(self.shards.keys().copied(), generation.saturating_add(1));
+        let generation = generation.saturating_add(1).max(generation_min);
+        let start = Self::before_snapshots(self.shards.keys().copied(), generation);
         Self { topic: self.topic.clone(), ..start }
     }
 

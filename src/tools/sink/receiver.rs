@@ -57,7 +57,13 @@ pub(crate) enum Failure {
     Refused(String),
     /// No event would be accepted.
     Permanent(String),
-    /// The receiver no longer has events that it has acknowledged.
+    /// The receiver would discard events.
+    #[cfg_attr(not(feature = "kafka"), expect(dead_code, reason = "only Kafka tells"))]
+    Unfit(String),
+    /// What the receiver has does not fit the position, and the operator has not accepted that.
+    #[cfg_attr(not(feature = "kafka"), expect(dead_code, reason = "only Kafka tells"))]
+    Gap(String),
+    /// The receiver lacks events that the position covers.
     #[cfg_attr(not(feature = "kafka"), expect(dead_code, reason = "only Kafka tells"))]
     Lost(String),
 }

@@ -12,8 +12,12 @@ use crate::event::Event;
 /// Without any of these, and without a dead-letter topic, a refused event stops the sink.
 #[derive(Clone, Debug, Default)]
 pub struct RefusalOptions {
-    /// Whether an event that is too large counts as refused, instead of being sent without its values.
+    /// Whether an event keeps even its `before` if the receiver does not take it.
     pub keeps_values: bool,
+    /// Whether an event that is too large is sent with placeholders, instead of counting as refused.
+    pub shortens_values: bool,
+    /// Whether the log and errors name the keys of events. No erasure reaches them there.
+    pub logs_keys: bool,
     /// The ids of events that are not sent.
     pub skipped_ids: Vec<String>,
     /// How many refused events in a row are skipped.

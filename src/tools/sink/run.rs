@@ -1,7 +1,7 @@
 //! Runs a sink in one region after the other.
 //!
 //! The watch, the reads and the position all use the same region, so that they agree. After a failure,
-//! the sink continues from the position that the next region has.
+//! the sink tries the next region, where `lease` decides whether it may continue.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -28,11 +28,14 @@ use crate::{
     namespaces,
     position::Owner,
     refusal,
+    registration::Registration,
     seal::Sealer,
 };
 
 /// The time for the last batch, and again for the last write of the position.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for registering the last position. A process must end within five seconds of a signal.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_millis(800);
 /// How often the policies of the namespaces are checked again.
 const POLICY_INTERVAL: Duration = Duration::from_secs(3);
 /// After this time, a region counts as working, and the backoff starts over.
@@ -55,6 +58,8 @@ pub struct Sink {
     monitor: Monitor,
     /// The state namespace, while this process may have a lease there that it has not tried to release.
     claimed: Option<Keyspace>,
+    /// The region in which this process has last had the lease.
+    held_in: Option<String>,
 }
 
 impl Sink {
@@ -80,7 +85,14 @@ impl Sink {
         if let Some(warning) = receiver.warning() {
             monitor.log(Warning::Advice.of(warning));
         }
-        Ok(Self { options: Arc::new(options), owner, receiver, monitor, claimed: None })
+        Ok(Self {
+            options: Arc::new(options),
+            owner,
+            receiver,
+            monitor,
+            claimed: None,
+            held_in: None,
+        })
     }
 
     /// Delivers until `stop` resolves, and then stores the position.
@@ -99,21 +111,25 @@ impl Sink {
             tasks.spawn(self.monitor.clone().serve(port));
         }
         let (stop, regions) = (stop.shared(), one_for_each_region(config));
+        if regions.len() > 1 && !self.options.accepts_other_regions {
+            let text = "without --accept overwrite, the sink stays in the region of its position";
+            self.monitor.log(Warning::Advice.of(text));
+        }
         let (mut backoff, mut has_connected, mut refusals) = (BACKOFF, false, 0);
         let mut attempt = 0;
         loop {
             let (config, started) = (&regions[attempt % regions.len()], Instant::now());
             let Err(error) = Box::pin(self.run_in(config.clone(), &stop)).await else { break };
             has_connected |= !matches!(error, Error::Connect(_));
-            let is_refusal =
-                matches!(&error, Error::Database(it) if it.reason() == Some("NOT_HOLDER"));
+            let is_refusal = matches!(error, Error::OtherRegion(_))
+                || matches!(&error, Error::Database(it) if it.reason() == Some("NOT_HOLDER"));
             refusals = if is_refusal { refusals + 1 } else { 0 };
             let is_hopeless = regions.len() <= if has_connected { refusals } else { attempt + 1 };
             if is_hopeless || !is_transient(&error) {
                 return Err(error);
             }
             // The region is not the cause of this one.
-            attempt += usize::from(!matches!(error, Error::EventsLost(_)));
+            attempt += usize::from(!matches!(error, Error::StartOver(_)));
             if WORKING_AFTER <= started.elapsed() {
                 backoff = BACKOFF;
             }
@@ -135,7 +151,7 @@ impl Sink {
     }
 
     async fn run_in(&mut self, config: ClientConfig, stop: &Stop) -> Result<()> {
-        let Self { options, owner, receiver, monitor, claimed } = self;
+        let Self { options, owner, receiver, monitor, claimed, held_in } = self;
         let (options, owner, monitor) = (&*options, &*owner, &*monitor);
         let start = async {
             let client = Client::connect(config).await.map_err(Error::Connect)?;
@@ -148,8 +164,9 @@ impl Sink {
             let state = client.namespace(options.state_namespace.clone());
             *claimed = Some(state.clone());
             let sealer = Sealer::start(&client, options).await?;
-            let shards = tree_of(&cluster).founding().into();
-            let lease = Lease::acquire(state, sealer, options, owner, monitor, shards).await?;
+            let last = held_in.as_deref();
+            let lease =
+                Lease::acquire(state, sealer, options, owner, monitor, &cluster, last).await?;
             // The wait may have been long.
             namespaces::check(&client, options).await?;
             Ok::<(Client, Rule, _, Lease<'_>), Error>((client, rule, cluster, lease))
@@ -158,6 +175,7 @@ impl Sink {
             started = Box::pin(start) => started?,
             () = stop.clone() => return Ok(()),
         };
+        *held_in = Some(cluster.region.clone());
         let position = lease.position.lock().clone();
         let from = if position.token.is_empty() { "a snapshot" } else { "the stored position" };
         let (namespace, region) = (&options.namespace, &cluster.region);
@@ -174,6 +192,7 @@ impl Sink {
             Feed::new(keys, rule, &cluster, options.clone(), position, monitor.clone(), sender);
         let mut feeds = JoinSet::new();
         feeds.spawn(feed.run());
+        let registration = Registration::of(&client, options);
         let result = {
             let sender = Sender::new(receiver, monitor, options, &lease.position.lock());
             let delivery = Delivery { sender, lease: &lease, monitor };
@@ -183,6 +202,7 @@ impl Sink {
                 error = lease.expired() => Err(error),
                 error = Box::pin(lease.renew()) => Err(error),
                 error = Box::pin(follow_policies(&client, options)) => Err(error),
+                never = Box::pin(registration.follow(&lease, monitor)) => match never {},
                 result = delivery => result,
                 Some(ended) = feeds.join_next() => match ended {
                     Ok(result) => result,
@@ -195,6 +215,9 @@ impl Sink {
             it.is_active = false;
             it.report.error = result.as_ref().err().map(Error::summary);
         });
+        if let Err(Error::StartOver(cause)) = &result {
+            Box::pin(lease.start_over(receiver.topic(), cause)).await?;
+        }
         match &result {
             Err(error) if is_transient(error) => return result,
             // The state namespace may have lost the right to keys.
@@ -208,6 +231,10 @@ impl Sink {
                 "stopped without storing the last position; the next start repeats some events"
                     .to_owned(),
             ),
+        }
+        if result.is_ok() {
+            // Otherwise, an erasure could wait for changes that the sink has delivered.
+            timeout(REGISTRATION_TIMEOUT, registration.keep(&lease.stored_token())).await.ok();
         }
         result
     }
@@ -251,12 +278,16 @@ fn one_for_each_region(config: ClientConfig) -> Vec<ClientConfig> {
 /// Whether the sink may work later, or in another region.
 fn is_transient(error: &Error) -> bool {
     match error {
-        Error::LeaseLost(_) | Error::EventsLost(_) => true,
+        Error::LeaseLost(_) | Error::StartOver(_) | Error::OtherRegion(_) => true,
         Error::Connect(error) | Error::Database(error) => {
             error.is_retryable()
                 || matches!(error, ClientError::Precondition { .. } | ClientError::Internal { .. })
         }
-        Error::Options(_) | Error::Refused(_) | Error::Event { .. } | Error::Other(_) => false,
+        Error::Options(_)
+        | Error::Refused(_)
+        | Error::Event { .. }
+        | Error::Gap(_)
+        | Error::Other(_) => false,
     }
 }
 

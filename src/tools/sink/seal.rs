@@ -25,7 +25,7 @@ use tombolo_text::Warning;
 use crate::{
     Error, Options, Result,
     monitor::Monitor,
-    position::{Position, Stored, Topic},
+    position::{Position, Stored},
 };
 
 /// How often a sink asks for the keys of holders that are new, or did not answer.
@@ -121,27 +121,15 @@ impl Sealer {
         let has_plain_keys = stored.has_plain_keys(state_namespace);
         self.has_plain_keys.fetch_or(has_plain_keys, Ordering::Relaxed);
         if has_plain_keys && !keys.is_empty() {
-            monitor.log(Warning::KnownLoss.of(format!(
+            monitor.log(Warning::Advice.of(format!(
                 "earlier positions in `{state_namespace}` have unencrypted keys of \
                  `{namespace}`; to erase them, copy the position to a new state namespace, and delete \
                  this one"
             )));
         }
         let Some(sealed) = stored.sealed else { return stored.position };
-        sealed.open(&keys).unwrap_or_else(|| {
-            monitor.log(
-                Warning::KnownLoss.of(
-                    "all shards get a new snapshot, because the holders that answer cannot open \
-                 the position of the interrupted one; the receiver may have missed deletions",
-                ),
-            );
-            monitor.update(|it| it.resets += 1);
-            let mut position = stored.position;
-            if let Some(topic) = &mut position.topic {
-                topic.flaws.insert(Topic::MISSED_DELETIONS.to_owned());
-            }
-            position
-        })
+        let cause = "the holders that answer cannot open the position of an interrupted snapshot";
+        sealed.open(&keys).unwrap_or_else(|| stored.position.after_gap(cause))
     }
 }
 

@@ -1,10 +1,15 @@
-//! The state of sinks, as they have last stored it.
+//! The state of sinks, as they have last stored it, and its deletion.
 
 use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
-use tombolo_client::{Keyspace, Version};
+use tombolo_client::{Client, Keyspace, Version};
+use tombolo_json::unbase64;
 
-use crate::{Result, now_ms, position::Record};
+use crate::{
+    Error, Result, now_ms,
+    position::Record,
+    registration::{Registration, reader_name},
+};
 
 /// What a process reports about itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -94,6 +99,28 @@ pub async fn status(state: &Keyspace, name: Option<&str>) -> Result<Vec<Status>>
         sinks.extend(entry.versions.iter().filter_map(|it| decode(state, &name, it).ok()));
     }
     Ok(sinks)
+}
+
+/// Deletes the position of a sink, and lets the contacted region trim the changes that it has kept for the sink.
+///
+/// # Errors
+/// As any write, and if the sink is running.
+pub async fn delete(client: &Client, state: &Keyspace, name: &str) -> Result<()> {
+    let got = state.get(name).await?;
+    let Some(version) = got.versions.first() else { return Ok(()) };
+    let running = || Error::Other(format!("the sink `{name}` is running; stop it first"));
+    let sink = decode(state, name, version)?;
+    if sink.process.is_some() && sink.state != State::Unresponsive {
+        return Err(running());
+    }
+    let prefix = unbase64(&Record::decode(name, &version.value)?.prefix).unwrap_or_default();
+    let reader = reader_name(state.name(), name);
+    match Registration::new(client, reader, &sink.namespace, prefix).release().await {
+        Ok(()) | Err(tombolo_client::Error::NotFound { .. }) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let outcome = state.commit().check_dot(name, version.dot).delete(name).await?;
+    if outcome.committed { Ok(()) } else { Err(running()) }
 }
 
 fn decode(keys: &Keyspace, name: &str, version: &Version) -> Result<Status> {

@@ -8,7 +8,7 @@ use super::{case_files, script};
 use crate::released::{Version, source};
 
 /// These accept `-o json` for their errors, and print nothing else in JSON.
-const WITHOUT_JSON: [&str; 23] = [
+const WITHOUT_JSON: [&str; 24] = [
     "backup delete",
     "backup follow",
     "backup restore",
@@ -31,6 +31,7 @@ const WITHOUT_JSON: [&str; 23] = [
     "ctl placement resume",
     "ctl repair",
     "lock",
+    "sink delete",
     "sink run",
 ];
 

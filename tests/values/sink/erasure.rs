@@ -56,9 +56,11 @@ async fn a_region_that_has_erased_a_namespace_has_none_of_its_keys_in_positions(
     world.apply("people", held_by(&["us"])).await;
     assert!(!has_marker(&world, "eu", &marker));
     world.apply("people", held_by_all()).await;
-    let sink = Sink::of("people", &world.cluster.addresses("us")[0], &webhook, "--instance a");
+    let endpoint = &world.cluster.addresses("us")[0];
+    let start = |more| Sink::of("people", endpoint, &webhook, more);
+    start("--instance a --accept overwrite").fails(4, "cannot open").await;
+    let sink = start("--accept loss");
     sink.wait_for_log("the snapshot is delivered").await;
-    assert!(sink.output().contains("cannot open"), "{}", sink.output());
     sink.terminate().await;
     assert_eq!((webhook.of_type("snapshot_started").len(), webhook.copy().len()), (2, 600));
     world.stop().await;
@@ -71,7 +73,8 @@ async fn another_holder_resumes_the_snapshot_of_a_lost_region() {
     let marker = interrupt_snapshot(&world, &webhook).await;
     world.cut_off("eu");
     world.client("us").namespace("people").delete(key(&marker, 530)).await.unwrap();
-    let sink = Sink::of("people", &world.cluster.addresses("us")[0], &webhook, "--instance a");
+    let options = "--instance a --accept overwrite";
+    let sink = Sink::of("people", &world.cluster.addresses("us")[0], &webhook, options);
     sink.wait_for_log("the snapshot is delivered").await;
     sink.terminate().await;
     assert_eq!((webhook.of_type("snapshot_started").len(), webhook.copy().len()), (1, 599));

@@ -1,4 +1,4 @@
-//! Sinks that are killed, receivers that fail, a lost region and a trimmed change log.
+//! Sinks that are killed, receivers that fail, and a lost region.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -6,10 +6,9 @@ use std::{
     time::Duration,
 };
 
-use futures::StreamExt;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::time::sleep;
-use tombolo_client::{WatchEvent, proto::Rule};
+use tombolo_client::proto::Rule;
 use tombolo_testing::{Cluster, frequent_cleanup, seed, wait_until, wait_until_no_tombstones};
 
 use super::harness::{Sink, Webhook, create, key_of, status};
@@ -79,7 +78,7 @@ async fn a_sink_continues_in_another_region_and_another_process_after_a_crash() 
     create(&[&us, &eu], "sinks", Rule::Lww).await;
     let (in_us, in_eu) = (cluster.addresses("us").remove(0), cluster.addresses("eu").remove(0));
     let (both, webhook) = (format!("us={in_us},eu={in_eu}"), Webhook::start().await);
-    let sink = Sink::of("default", &both, &webhook, "--lease 3s");
+    let sink = Sink::of("default", &both, &webhook, "--lease 3s --accept overwrite");
     sink.wait_for_log("the snapshot is delivered").await;
     us.namespace("default").put("k", "us").ack_regions(1).await.unwrap();
     webhook.wait_for_text("k", "us").await;
@@ -95,7 +94,7 @@ async fn a_sink_continues_in_another_region_and_another_process_after_a_crash() 
 
     sink.kill().await;
     eu.namespace("default").put("k", "later").await.unwrap();
-    let standby = Sink::of("default", &both, &webhook, "");
+    let standby = Sink::of("default", &both, &webhook, "--accept overwrite");
     webhook.wait_for_text("k", "later").await;
     assert!(standby.output().contains("waiting: process"), "{}", standby.output());
     assert_eq!(webhook.of_type("snapshot_started").len(), 1);
@@ -104,7 +103,7 @@ async fn a_sink_continues_in_another_region_and_another_process_after_a_crash() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deletions_are_not_missed_after_a_trimmed_log_or_an_interrupted_snapshot() {
+async fn deletions_are_not_missed_after_an_interrupted_snapshot() {
     let cluster = Cluster::start_configured(&[("us", 1)], 1, |config| {
         frequent_cleanup(config);
         (config.watch.history_bytes, config.watch.history_time) = (0, Duration::ZERO);
@@ -128,26 +127,6 @@ async fn deletions_are_not_missed_after_a_trimmed_log_or_an_interrupted_snapshot
     sink.wait_for_log("the snapshot is delivered").await;
     sink.terminate().await;
     assert_eq!(Vec::from_iter(webhook.copy().into_keys()), ["b", "c"]);
-
-    let token = keys.watch().stream().next().await.unwrap().unwrap().token.unwrap();
-    keys.delete("b").await.unwrap();
-    keys.put("d", "v").await.unwrap();
-    wait_until_no_tombstones(&[&us]).await;
-    wait_until("the log is trimmed", async || {
-        let second = keys.watch().resume(token.clone()).stream().skip(1).next().await;
-        matches!(second.unwrap().unwrap().event, WatchEvent::Reset { .. })
-    })
-    .await;
-    let sink = Sink::of("default", endpoint, &webhook, "");
-    sink.wait_for_log("shard 0 gets a new snapshot").await;
-    webhook.wait_for_text("d", "v").await;
-    sink.terminate().await;
-    assert_eq!(webhook.of_type("snapshot_started").pop().unwrap()["reason"], "history_gone");
-    let completed = webhook.of_type("snapshot_completed").pop().unwrap();
-    let generation = completed["source"]["generation"].as_u64();
-    let mut copy = webhook.copy();
-    copy.retain(|_, change| generation <= change["source"]["generation"].as_u64());
-    assert_eq!(Vec::from_iter(copy.into_keys()), ["c", "d"]);
     cluster.stop().await;
 }
 
@@ -157,7 +136,7 @@ async fn a_permanent_refusal_stops_the_sink_and_skips_nothing() {
     let (us, endpoint) = (cluster.client("us").await, &cluster.addresses("us")[0]);
     create(&[&us], "sinks", Rule::Lww).await;
     let (keys, webhook) = (us.namespace("default"), Webhook::start().await);
-    let start = || Sink::of("default", endpoint, &webhook, "--instance a --no-shorten");
+    let start = || Sink::of("default", endpoint, &webhook, "--instance a --log-keys");
     for number in 0..20 {
         keys.put(format!("k{number}"), "v").await.unwrap();
     }

@@ -16,7 +16,10 @@ use axum::{
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::{net::TcpListener, task::JoinSet};
-use tombolo_client::{Client, proto::Rule};
+use tombolo_client::{
+    Client,
+    proto::{KeepChangesRequest, Rule, WatchRequest},
+};
 use tombolo_testing::{tombolo, wait_for_namespace, wait_until};
 
 /// In the path of the webhook's URL.
@@ -178,6 +181,13 @@ pub(crate) async fn status(name: &str, endpoint: &str) -> Value {
     let status = tombolo("sink status").arg(name).at(endpoint).await;
     assert!(!status.text().contains(SECRET), "{status:?}");
     status.json()
+}
+
+/// Lets a region trim the changes that a stopped sink has not read, as it does after seven days.
+pub(crate) async fn end_registration(client: &Client, namespace: &str, sink: &str) {
+    let watch = Some(WatchRequest { namespace: namespace.to_owned(), ..Default::default() });
+    let request = KeepChangesRequest { reader: format!("sink sinks/{sink}"), watch, release: true };
+    client.admin().keep_changes(request).await.unwrap();
 }
 
 /// Creates a namespace through the first client, and waits until all have it.

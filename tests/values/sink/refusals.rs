@@ -37,14 +37,16 @@ async fn a_refused_event_is_named_and_can_be_skipped_or_set_aside() {
         |more: &str| Sink::of("default", &endpoint, &webhook, &format!("--instance a {more}"));
     let id = format!("0/{}", keys.put("k13", "poison").await.unwrap().dot);
     webhook.inbox().poison = Some(422);
-    start("").fails(1, &format!(r#"event {id} of {{"key":"k13"}}: the answer is 422"#)).await;
+    start("").fails(1, &format!("refuses event {id}: the answer is 422")).await;
+    start("--log-keys").fails(1, &format!(r#"event {id} of {{"key":"k13"}}: the answer"#)).await;
     let failed = status("default", &endpoint).await;
     assert!(failed["error"].as_str().unwrap().contains(&id), "{failed}");
     assert!(!failed.to_string().contains("k13"), "an erasure would not reach this key: {failed}");
 
     let sink = start(&format!("--skip-event {id}"));
-    sink.wait_for_log(r#"{"key":"k13"} is skipped"#).await;
+    sink.wait_for_log(&format!("event {id} is skipped")).await;
     sink.wait_for_log("the snapshot is delivered").await;
+    assert!(!sink.output().contains("k13"), "{}", sink.output());
     sink.terminate().await;
     assert_eq!(webhook.copy().len(), 19);
 
@@ -56,7 +58,8 @@ async fn a_refused_event_is_named_and_can_be_skipped_or_set_aside() {
     tombolo("sink status -o table").at(&endpoint).await.succeeds().find("2 skipped").unwrap();
 
     let path = file(&dir, "dead", "{\"torn");
-    let sink = start(&format!("--dead-letter-file {path}"));
+    start(&format!("--dead-letter-file {path}")).fails(4, "add --accept exposure").await;
+    let sink = start(&format!("--dead-letter-file {path} --accept exposure"));
     keys.put("e", "v").await.unwrap();
     webhook.wait_for_text("e", "v").await;
     sink.terminate().await;
@@ -72,7 +75,7 @@ async fn a_refused_event_is_named_and_can_be_skipped_or_set_aside() {
     webhook.inbox().poison = Some(401);
     start("--skip-refused 9").fails(1, "401 Unauthorized; nothing was skipped").await;
     webhook.inbox().poison = Some(500);
-    let sink = start("--skip-refused 9");
+    let sink = start("--skip-refused 9 --log-keys");
     sink.wait_for_log(r#"of {"key":"f"}"#).await;
     webhook.inbox().poison = None;
     webhook.wait_for_text("f", "poison").await;
@@ -81,10 +84,34 @@ async fn a_refused_event_is_named_and_can_be_skipped_or_set_aside() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_event_that_is_too_large_loses_as_little_as_possible() {
+async fn an_event_that_is_too_large_loses_only_its_previous_row_or_stops_the_sink() {
     let (cluster, endpoint, keys, webhook) = prepare().await;
     webhook.inbox().bytes_max = Some(10_000);
-    let sink = Sink::of("default", &endpoint, &webhook, "");
+    let start = |more| Sink::of("default", &endpoint, &webhook, more);
+    let sink = start("");
+    sink.wait_for_log("the snapshot is delivered").await;
+    for size in [6000, 6001, 20_000] {
+        keys.put("k", "x".repeat(size)).await.unwrap();
+    }
+    sink.fails(1, "it is too large").await;
+    let last = webhook.changes("k").pop().unwrap();
+    assert_eq!(last["before"], json!({ "key": "k" }));
+    assert_eq!(last["after"], json!({ "key": "k", "value_text": "x".repeat(6001) }));
+
+    webhook.inbox().bytes_max = Some(30_000);
+    let sink = start("");
+    webhook.wait_for_text("k", &"x".repeat(20_000)).await;
+    sink.terminate().await;
+    keys.put("k", "y".repeat(20_000)).await.unwrap();
+    start("--no-shorten").fails(1, "it is too large").await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_event_that_may_be_shortened_loses_as_little_as_possible() {
+    let (cluster, endpoint, keys, webhook) = prepare().await;
+    webhook.inbox().bytes_max = Some(10_000);
+    let sink = Sink::of("default", &endpoint, &webhook, "--shorten-values --log-keys");
     sink.wait_for_log("the snapshot is delivered").await;
     let sizes = [6000, 6000, 20_000, 20_000, 100];
     let value = |n: usize| json!({ "n": n, "text": "x".repeat(sizes[n]) });
@@ -112,7 +139,7 @@ async fn an_event_that_is_too_large_loses_as_little_as_possible() {
     );
     assert_eq!(status("default", &endpoint).await["shortened"], 3);
 
-    let sink = Sink::of("default", &endpoint, &webhook, "");
+    let sink = Sink::of("default", &endpoint, &webhook, "--shorten-values");
     let wide: Value = (0..12).map(|it| (it.to_string(), "x".repeat(500))).collect();
     for value in [&wide, &wide, &json!({ "n": 1, "list": vec![0; 9000] }), &json!(vec![0; 9000])] {
         keys.put("w", value.to_string()).await.unwrap();
@@ -133,7 +160,7 @@ async fn the_change_after_a_refused_one_follows_the_row_that_the_receiver_has() 
     };
     let head = |it: Value| json!([it["op"], it["before"]["value_text"]]);
     webhook.inbox().poison = Some(422);
-    let sink = start("");
+    let sink = start("--log-keys");
     sink.wait_for_log("the snapshot is delivered").await;
     for key in ["k1", "k2", "new"] {
         keys.put(key, "poison").await.unwrap();

@@ -137,7 +137,7 @@ async fn a_deletion_that_arrives_by_a_repair_is_delivered() {
     for key in ["{a}deleted", "{a}kept"] {
         there.put(key, "1").ack_regions(1).await.unwrap();
     }
-    let sink = Sink::of("items", &world.cluster.addresses("us")[0], &webhook, "");
+    let sink = Sink::of("items", &world.cluster.addresses("us")[0], &webhook, "--accept loss");
     sink.wait_for_log("the snapshot is delivered").await;
     with_links_paused(&us, &eu, async || {
         let token = there.watch().stream().next().await.unwrap().unwrap().token.unwrap();

@@ -154,7 +154,7 @@ impl<'a> Sender<'a> {
         Ok(())
     }
 
-    /// Sends an event, shortened if necessary.
+    /// Sends an event, without its `before` if necessary. Only a dead letter loses other values without an option.
     async fn send_one(&mut self, event: &Event, refusal: Option<&str>) -> Result<Fate> {
         let schema = if self.receiver.takes_schemas() { " and its schema" } else { "" };
         let too_large = || format!("it is too large, with {} bytes{schema}", event.bytes());
@@ -168,7 +168,10 @@ impl<'a> Sender<'a> {
                 Outcome::Retry => continue,
                 // After a restart, the change that replaces a refused value has that in `before`.
                 Outcome::Refused(reason) => (without_before(form), reason),
-                Outcome::TooLarge => (shorten(event, form.bytes()), too_large()),
+                Outcome::TooLarge if self.options.shortens_values || refusal.is_some() => {
+                    (shorten(event, form.bytes()), too_large())
+                }
+                Outcome::TooLarge => (without_before(form), too_large()),
             };
             match next.filter(|_| !self.options.keeps_values) {
                 Some(next) => shorter = Some((next, reason)),
@@ -177,12 +180,14 @@ impl<'a> Sender<'a> {
         }
         let Some((form, reason)) = shorter else { return Ok(Fate::Whole) };
         self.monitor.update(|it| it.report.shortened += 1);
-        self.record(Warning::KnownLoss, event, "is sent without some values", &reason).await;
+        let kind = if has_same_after(&form, event) { Warning::Advice } else { Warning::Accepted };
+        self.record(kind, event, "is sent without some values", &reason).await;
         Ok(Fate::Shortened(form))
     }
 
     async fn set_aside(&mut self, event: &Event, reason: String) -> Result<()> {
-        let stop = |reason| Error::Event { id: event.id.clone(), key: key_of(event), reason };
+        let name = self.name_of(event);
+        let stop = |reason| Error::Event { id: event.id.clone(), event: name.clone(), reason };
         if let Some(path) = &self.options.dead_letter_file {
             let appended = refusal::append(path, event, &reason).await;
             appended.map_err(|error| stop(format!("{reason}; --dead-letter-file: {error}")))?;
@@ -208,14 +213,23 @@ impl<'a> Sender<'a> {
         Ok(())
     }
 
-    /// Names the key only in the log, because the report is stored where an erasure of the key does not reach.
+    /// For the log and for errors, but not for the stored report.
+    fn name_of(&self, event: &Event) -> String {
+        if !self.options.logs_keys {
+            return format!("event {}", event.id);
+        }
+        let key = String::from_utf8_lossy(&event.key);
+        format!("event {} of {}", event.id, tombolo_text::printable(&key))
+    }
+
     async fn record(&self, kind: Warning, event: &Event, fate: &str, reason: &str) {
-        let (id, key) = (&event.id, key_of(event));
+        let id = &event.id;
         self.monitor.update(|it| {
             it.report.last_refusal = Some(format!("event {id} {fate}: {reason}"));
             it.report.error = None;
         });
-        self.monitor.log_surely(kind.of(format!("event {id} of {key} {fate}: {reason}"))).await;
+        let name = self.name_of(event);
+        self.monitor.log_surely(kind.of(format!("{name} {fate}: {reason}"))).await;
     }
 
     /// Sends a batch once, and pauses if it is to be sent again.
@@ -238,10 +252,11 @@ impl<'a> Sender<'a> {
             }
             Err(Failure::TooLarge) => Outcome::TooLarge,
             Err(Failure::Refused(reason)) => Outcome::Refused(reason),
-            Err(Failure::Permanent(cause)) => {
+            Err(Failure::Permanent(cause) | Failure::Unfit(cause)) => {
                 return Err(Error::Refused(format!("{}: {cause}", self.receiver)));
             }
-            Err(Failure::Lost(cause)) => return Err(Error::EventsLost(cause)),
+            Err(Failure::Lost(cause)) => return Err(Error::StartOver(cause)),
+            Err(Failure::Gap(cause)) => return Err(Error::Gap(cause)),
             Err(Failure::Transient { cause, retry_after, overload }) => {
                 self.suspicions += u32::from(overload == Overload::Possible);
                 let is_suspect = overload == Overload::Likely
@@ -250,7 +265,7 @@ impl<'a> Sender<'a> {
                 let mut next = format!("next attempt in {pause:.1?}");
                 match batch.events {
                     _ if !is_suspect => {}
-                    [event] => next += &format!(", with event {} of {}", event.id, key_of(event)),
+                    [event] => next += &format!(", with {}", self.name_of(event)),
                     _ => {
                         let least =
                             PATIENCE_MIN.min(self.receiver.timeout().unwrap_or(PATIENCE_MIN));
@@ -266,8 +281,4 @@ impl<'a> Sender<'a> {
         self.monitor.update(|it| it.batch_size = self.size.events() as u64);
         Ok(outcome)
     }
-}
-
-fn key_of(event: &Event) -> String {
-    tombolo_text::printable(&String::from_utf8_lossy(&event.key)).into_owned()
 }

@@ -9,7 +9,8 @@
 //!   next page has arrived.
 //! * Elements of a value of either kind that is too large to be replaced by one event. At the end of the
 //!   snapshot, it is deleted and sent again.
-//! * Keys from before a new snapshot. Those that this run remembers are deleted at its end.
+//! * Keys from before a new snapshot, which the operator must accept. Those that this run remembers are deleted at its
+//!   end.
 
 use std::collections::HashMap;
 
@@ -21,7 +22,6 @@ use tombolo_client::{
 };
 use tombolo_core::key::KEY_BYTES_MAX;
 use tombolo_json::{base64, unbase64};
-use tombolo_text::Warning;
 
 use super::{CHUNK_ITEMS, Feed, GIVE_UP_AFTER, read_key, split::has_key};
 use crate::{
@@ -200,10 +200,10 @@ impl Feed {
         Err(Error::Other("the watch has ended".to_owned()))
     }
 
-    pub(super) fn reset(&mut self, shard: u32, reason: ResetReason) {
+    pub(super) fn reset(&mut self, shard: u32, reason: ResetReason) -> Result<()> {
         let (name, cause) = match reason {
             ResetReason::HistoryGone => {
-                ("history_gone", "the change log no longer has its position")
+                ("history_gone", "the change log no longer has the changes after its position")
             }
             ResetReason::StartedOver => {
                 ("started_over", "delivered writes were lost with a region")
@@ -214,25 +214,14 @@ impl Feed {
         // A new child, or a parent in the first snapshot, has no position to lose. Other children lose it with their parent.
         let follows_parent =
             self.parent(shard).is_some_and(|it| self.position.shard(it).in_snapshot);
-        if reason != ResetReason::Split
-            || (self.position.shard(shard).has_seen_any() && !follows_parent)
-        {
-            let remedy = match reason == ResetReason::HistoryGone {
-                true => {
-                    "; to avoid this, raise watch.history_time and replication.change_log_bytes"
-                }
-                false => "",
-            };
-            self.monitor.log(Warning::KnownLoss.of(format!(
-                "shard {shard} gets a new snapshot, because {cause}; the receiver may \
-                 have missed deletions{remedy}"
-            )));
-            self.monitor.update(|it| it.resets += 1);
+        if reason != ResetReason::Split || (self.has_delivered_from(shard) && !follows_parent) {
+            self.pass_gap(format!("shard {shard} needs a new snapshot: {cause}"))?;
             self.part.misses_deletions = true;
         }
         self.inherit(shard);
         self.position.shard(shard).reset(now_ms());
         let place = self.place(shard);
         self.part.push(self.encoder.snapshot_started(place, name));
+        Ok(())
     }
 }

@@ -4,6 +4,8 @@
 //! end of a snapshot deletes or repeats the keys that the sink remembers under that shard, and a parent's snapshot is
 //! empty.
 
+use std::iter::successors;
+
 use tombolo_client::{WatchEvent, WatchItem};
 use tombolo_core::{ShardId, split::ShardTree};
 use tombolo_json::unbase64;
@@ -61,6 +63,13 @@ impl Feed {
         children
             .retain(|it| self.position.shards.get(it).is_none_or(|it| it.generation < generation));
         children
+    }
+
+    /// Whether a write of this shard, or of one that has split from it, was delivered since its last snapshot began.
+    pub(super) fn has_delivered_from(&self, shard: u32) -> bool {
+        let is_within =
+            |id: u32| successors(Some(id), |id| self.parent(*id)).any(|above| above == shard);
+        self.position.shards.iter().any(|(id, state)| state.has_seen_any() && is_within(*id))
     }
 
     pub(super) fn parent(&self, shard: u32) -> Option<u32> {

@@ -40,6 +40,10 @@ pub struct KafkaOptions {
     pub has_schemas: bool,
     /// Whether keys move to partitions that were added to the topic of changes.
     pub uses_added_partitions: bool,
+    /// Whether Kafka may delete or compact records that a consumer needs who reads the topics from their start.
+    pub allows_partial_topics: bool,
+    /// As [`crate::Options::accepts_gaps`].
+    pub accepts_gaps: bool,
     pub gzip: bool,
     pub tls: Option<TlsOptions>,
     pub sasl: Option<Sasl>,

@@ -136,6 +136,8 @@ impl Kafka {
         let result = async {
             let has_connected = self.has_connected;
             self.check(&client, monitor).await.map_err(|it| temporary_if(has_connected, it))?;
+            let adds_elements = batch.events.iter().any(|event| event.kind == Kind::Element);
+            self.replay.check_retention(&options, adds_elements)?;
             let has_delivered = self.has_delivered;
             let produced = self.produce(&mut client, &records, &mut batch.acknowledged, monitor);
             produced.await.map_err(|it| temporary_if(has_delivered, it))
@@ -144,7 +146,7 @@ impl Kafka {
         match (&result, size) {
             (Ok(()), _) => self.client = Some(client),
             (Err(Failure::TooLarge), Some(size)) => self.too_large = Some((size, Instant::now())),
-            (Err(Failure::Lost(_)), _) => {}
+            (Err(Failure::Lost(_) | Failure::Gap(_) | Failure::Unfit(_)), _) => {}
             (Err(_), _) if client.lacks_idempotence() => {
                 self.is_idempotent = false;
                 return Err(Failure::transient(

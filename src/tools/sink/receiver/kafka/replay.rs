@@ -16,6 +16,7 @@ use crate::{
 };
 
 const REMEDY: &str = "for an exact copy, run a sink with a new name and an empty topic";
+const DELETED: &str = "Kafka has deleted the oldest records of a partition";
 
 #[derive(Default)]
 pub(super) struct Replay {
@@ -60,9 +61,7 @@ impl Replay {
         {
             is_lost |= end < acknowledged;
             if start > topic.starts.get(partition).copied().unwrap_or(0) {
-                topic
-                    .flaws
-                    .insert("Kafka has deleted the oldest records of a partition".to_owned());
+                topic.flaws.insert(DELETED.to_owned());
             }
         }
         if is_lost {
@@ -75,9 +74,10 @@ impl Replay {
                 .flaws
                 .extend(has_records.then(|| "keys have moved to other partitions".to_owned()));
         }
-        if std::mem::replace(&mut topic.has_schemas, options.has_schemas) != options.has_schemas {
-            let flaw = || "only some of its records have schemas, so their keys differ".to_owned();
-            topic.flaws.extend(has_records.then(flaw));
+        let had_schemas = std::mem::replace(&mut topic.has_schemas, options.has_schemas);
+        if had_schemas != options.has_schemas && has_records {
+            let flaw = "only some of its records have schemas, so their keys differ";
+            accept_flaw(&mut topic, flaw, options)?;
         }
         Ok(self.topic.insert(topic).ends.len())
     }
@@ -102,6 +102,15 @@ impl Replay {
         if self.has_sent_keys && self.topic.is_none() && has_records {
             return Ok(topic);
         }
+        if self.has_sent_keys {
+            let cause =
+                format!("the topic {} lacks the keys that the sink has delivered", topic.name);
+            return Err(if options.accepts_gaps {
+                Failure::Lost(cause)
+            } else {
+                Failure::Gap(cause)
+            });
+        }
         topic.has_schemas = options.has_schemas;
         if let Some(earlier) = self.topic.as_ref().filter(|it| it.name == topic.name && has_records)
         {
@@ -110,12 +119,9 @@ impl Replay {
             topic = Topic { ends: topic.ends, is_lost: false, ..earlier.clone() };
         }
         topic.starts.clone_from(&topic.ends);
-        if self.has_sent_keys {
-            let flaw = "it lacks the keys that the sink delivered before it used this topic";
-            topic.flaws.insert(flaw.to_owned());
-        } else if has_records {
+        if has_records {
             let flaw = "it has records from before the snapshot, whose keys may be deleted";
-            topic.flaws.insert(flaw.to_owned());
+            accept_flaw(&mut topic, flaw, options)?;
         }
         Ok(topic)
     }
@@ -142,40 +148,48 @@ impl Replay {
         Ok(())
     }
 
-    pub(super) fn warnings(&self, options: &KafkaOptions) -> Vec<String> {
-        let topic = self.topic.as_ref().filter(|it| it.name == options.topic && !it.is_lost);
-        let Some(Topic { name, ends, flaws, has_elements, .. }) = topic else { return vec![] };
-        let unknown = <[Settings; 2]>::default();
-        let [changes, notices] = self.settings.iter().flatten().next().unwrap_or(&unknown);
+    /// Fails if Kafka discards records, unless the operator allows that. `adds_elements`: the next batch has an element
+    /// of a large value.
+    pub(super) fn check_retention(
+        &self,
+        options: &KafkaOptions,
+        adds_elements: bool,
+    ) -> Result<(), Failure> {
+        let Some(topic) = self.topic.as_ref().filter(|_| !options.allows_partial_topics) else {
+            return Ok(());
+        };
+        let mut causes = self.discarding_settings(options, topic.has_elements || adds_elements);
+        if topic.flaws.contains(DELETED) {
+            causes.push(inexact(&topic.name, &format!("{DELETED}; {REMEDY}")));
+        }
+        if causes.is_empty() {
+            return Ok(());
+        }
+        let causes = causes.join("; ");
+        Err(Failure::Unfit(format!("{causes}; if no consumer needs a replay, add --partial-topic")))
+    }
+
+    /// Describes the settings with which Kafka discards records that a replay needs.
+    fn discarding_settings(&self, options: &KafkaOptions, has_elements: bool) -> Vec<String> {
+        let Some(Ok([changes, notices])) = &self.settings else { return Vec::new() };
         let has_policy = |topic: &Settings, policy| {
             topic.get("cleanup.policy").is_some_and(|it| it.contains(policy))
         };
         let limit = ["retention.ms", "retention.bytes"]
             .into_iter()
             .find(|&it| changes.get(it).is_some_and(|value| value != "-1"));
-        let inexact = |cause: &str| format!("a replay of the topic {name} may be inexact: {cause}");
-        let mut all = Vec::from_iter(flaws.iter().map(|it| inexact(&format!("{it}; {REMEDY}"))));
-        let unread = match &self.settings {
-            Some(Ok(_)) if changes.is_empty() => Some("allow this user DescribeConfigs"),
-            Some(Err(error)) => Some(&error[..]),
-            Some(Ok(_)) | None => None,
-        };
-        all.extend(unread.map(|cause| {
-            inexact(&format!(
-                "the sink cannot read whether Kafka deletes or compacts its records; {cause}"
-            ))
-        }));
+        let mut all = Vec::new();
         if let Some(limit) = limit.filter(|_| has_policy(changes, "delete")) {
-            all.push(inexact(&format!(
+            let cause = format!(
                 "{limit} deletes the records of keys that have not changed; set \
                  cleanup.policy=compact, or {limit}=-1"
-            )));
+            );
+            all.push(inexact(&options.topic, &cause));
         }
-        if *has_elements && has_policy(changes, "compact") {
-            all.push(inexact(
-                "compaction keeps only one element of each large set or map; read the keys whose \
-                 `after` has `omitted`, or use a topic with cleanup.policy=delete and retention.ms=-1",
-            ));
+        if has_elements && has_policy(changes, "compact") {
+            let cause = "compaction keeps only one element of each large set or map; use a topic \
+                         with cleanup.policy=delete and retention.ms=-1";
+            all.push(inexact(&options.topic, cause));
         }
         if has_policy(notices, "compact") {
             let name = &options.notice_topic;
@@ -183,6 +197,24 @@ impl Replay {
                 "compaction drops notices from the topic {name}; set cleanup.policy=delete"
             ));
         }
+        all
+    }
+
+    pub(super) fn warnings(&self, options: &KafkaOptions) -> Vec<String> {
+        let topic = self.topic.as_ref().filter(|it| it.name == options.topic && !it.is_lost);
+        let Some(Topic { name, ends, flaws, has_elements, .. }) = topic else { return vec![] };
+        let mut all =
+            Vec::from_iter(flaws.iter().map(|flaw| inexact(name, &format!("{flaw}; {REMEDY}"))));
+        let unread = match &self.settings {
+            Some(Ok([changes, _])) if changes.is_empty() => Some("allow this user DescribeConfigs"),
+            Some(Err(error)) => Some(&error[..]),
+            Some(Ok(_)) | None => None,
+        };
+        all.extend(unread.map(|cause| {
+            let text = "the sink cannot read whether Kafka deletes or compacts its records";
+            inexact(name, &format!("{text}; {cause}"))
+        }));
+        all.extend(self.discarding_settings(options, *has_elements));
         if ends.len() < self.partitions {
             all.push(format!(
                 "the topic {name} has {} partitions, but the sink uses only the first {}, so that no key \
@@ -193,6 +225,18 @@ impl Replay {
         }
         all
     }
+}
+
+fn accept_flaw(topic: &mut Topic, flaw: &str, options: &KafkaOptions) -> Result<(), Failure> {
+    if !options.accepts_gaps {
+        return Err(Failure::Gap(format!("the topic {} is no exact copy: {flaw}", topic.name)));
+    }
+    topic.flaws.insert(flaw.to_owned());
+    Ok(())
+}
+
+fn inexact(topic: &str, cause: &str) -> String {
+    format!("a replay of the topic {topic} may be inexact: {cause}")
 }
 
 fn lost(topic: &mut Topic) -> Failure {
@@ -206,6 +250,45 @@ fn lost(topic: &mut Topic) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn options(allows_partial_topics: bool) -> KafkaOptions {
+        KafkaOptions {
+            brokers: Vec::new(),
+            topic: "t".to_owned(),
+            notice_topic: "n".to_owned(),
+            dead_letter_topic: None,
+            has_schemas: false,
+            uses_added_partitions: false,
+            allows_partial_topics,
+            accepts_gaps: true,
+            gzip: false,
+            tls: None,
+            sasl: None,
+        }
+    }
+
+    #[test]
+    fn a_topic_that_discards_records_is_unfit_unless_it_may_be_partial() {
+        for (policy, retention, adds_elements, has_deleted, is_fit) in [
+            ("delete", "604800000", false, false, false),
+            ("delete", "-1", true, false, true),
+            ("delete", "-1", false, true, false),
+            ("compact", "604800000", false, false, true),
+            ("compact", "-1", true, false, false),
+        ] {
+            let changes = [("cleanup.policy", policy), ("retention.ms", retention)];
+            let changes = changes.map(|(name, value)| (name.to_owned(), value.to_owned()));
+            let flaws = has_deleted.then(|| DELETED.to_owned()).into_iter().collect();
+            let replay = Replay {
+                topic: Some(Topic { name: "t".to_owned(), flaws, ..Topic::default() }),
+                settings: Some(Ok([changes.into(), Settings::default()])),
+                ..Replay::default()
+            };
+            let checked = replay.check_retention(&options(false), adds_elements);
+            assert_eq!(checked.is_ok(), is_fit, "{policy} {retention}: {checked:?}");
+            replay.check_retention(&options(true), adds_elements).unwrap();
+        }
+    }
 
     #[test]
     fn offsets_that_follow_an_unknown_one_are_no_loss() {
