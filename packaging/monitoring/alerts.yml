@@ -362,7 +362,7 @@ groups:
           summary: No region has a backup{{ with $labels.namespace }} of namespace {{ . }}{{ end }} from the last 36 hours.
           runbook: docs/operate/runbooks/backup-old.md
 
-      # A follower reports every 30 seconds. This fires after half of the default of watch.history_time, before a gap.
+      # A follower reports every 30 seconds, or every four minutes while nothing changes. This fires after five minutes.
       - alert: TomboloBackupFollowLagging
         expr: |
           min by (cluster, region) (tombolo_backup_follow_lag_seconds) > 180

@@ -1,5 +1,6 @@
 //! Backups in an object storage with the S3 API, which runs in this process.
 
+mod follower;
 mod stores;
 
 use std::{

@@ -8,7 +8,9 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},
 };
-use tombolo_archive::{Archive, Error, Follower, Round, check_encryption, instant, millis, show};
+use tombolo_archive::{
+    Archive, Error, FollowOptions, Follower, Round, check_encryption, instant, millis, show,
+};
 use tombolo_backup::{Begin, Chain, Plans, Recipients, Target, delete_backup, delete_old};
 use tombolo_client::Client;
 use tombolo_core::split::ShardMap;
@@ -26,7 +28,7 @@ use crate::io::Io;
 const CHAIN_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// A smaller chain is not worth a new backup.
 const CHAIN_BYTES_MIN: u64 = 64 << 20;
-/// Each report is a write to the catalog.
+/// Each report is a write to the catalog, and follows a segment.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
 
@@ -42,8 +44,30 @@ pub(super) struct Follow<'a> {
 struct Shared<'a> {
     /// The chain that is being written, once it has a segment.
     chain: watch::Sender<Option<Chain<'a>>>,
-    /// The name of the last chain that has got its backup, and the size of that backup.
-    based: watch::Sender<(String, u64)>,
+    based: watch::Sender<Based>,
+}
+
+/// The last chain that has got its backup.
+#[derive(Clone, Default)]
+struct Based {
+    chain: String,
+    backup: String,
+    /// The size of the backup.
+    bytes: u64,
+}
+
+/// What the loop that archives changes knows.
+#[derive(Default)]
+struct Archiving<'a> {
+    follower: Option<Follower<'a>>,
+    /// Whether the next follower begins a chain, because the last chain cannot be continued.
+    begins_again: bool,
+    /// Whether a backup leads to the follower's segments without a gap. Only then does the status advance.
+    is_restorable: bool,
+    /// The last chain whose backup this loop has noticed.
+    based: String,
+    /// Whether a round has failed since the last segment. The place may have stored its segment all the same.
+    is_in_doubt: bool,
 }
 
 /// What the user and the region were last told.
@@ -82,28 +106,31 @@ impl Follow<'_> {
     }
 
     async fn archive_changes<'a>(&self, target: &'a Target, shared: &Shared<'a>) -> Failure {
-        let (mut follower, mut told, mut resumes) = (None, Told::default(), true);
+        let mut state = Archiving::default();
+        let mut told = Told::default();
         loop {
             let due = Instant::now() + self.interval;
-            let (problem, has_more) =
-                match self.step(target, shared, &mut follower, &mut resumes).await {
-                    Ok(Some(round)) => {
-                        self.report(target, &round, &mut told).await;
-                        let silent = round.silent.iter().next().map(|(region, why)| {
+            let (problem, has_more) = match self.step(target, shared, &mut state).await {
+                Ok(Some(round)) => {
+                    match state.is_restorable {
+                        true => self.report(target, &round, &mut told).await,
+                        false => told.reported = None,
+                    }
+                    let silent = round.silent.iter().next().map(|(region, why)| {
                         format!(
                             "later times cannot be restored until region {region} answers: {why}"
                         )
                     });
-                        let has_more = round.archived_ms.is_none() && round.failure.is_none();
-                        (
-                            round.failure.map(|error| Failure::from(error).to_string()).or(silent),
-                            has_more,
-                        )
-                    }
-                    Ok(None) => (told.problem.clone(), false),
-                    Err(failure) if is_final(&failure) => return failure,
-                    Err(failure) => (Some(failure.to_string()), false),
-                };
+                    let has_more = round.archived_ms.is_none() && round.failure.is_none();
+                    (
+                        round.failure.map(|error| Failure::from(error).to_string()).or(silent),
+                        has_more,
+                    )
+                }
+                Ok(None) => (told.problem.clone(), false),
+                Err(failure) if is_final(&failure) => return failure,
+                Err(failure) => (Some(failure.to_string()), false),
+            };
             match (&told.problem, &problem) {
                 (None, Some(problem)) => target.note(&Warning::Retry.of(problem)),
                 (Some(_), None) => target.note("all changes are archived again"),
@@ -116,57 +143,84 @@ impl Follow<'_> {
         }
     }
 
-    /// Makes one round. `None` if the follower must be replaced.
+    /// Makes one round. `None` if there is no need, or the follower must be replaced.
     async fn step<'a>(
         &self,
         target: &'a Target,
         shared: &Shared<'a>,
-        slot: &mut Option<Follower<'a>>,
-        resumes: &mut bool,
+        state: &mut Archiving<'a>,
     ) -> Result<Option<Round>, Failure> {
-        let follower = match slot {
+        let follower = match &mut state.follower {
             Some(follower) => follower,
-            None => slot.insert(self.start(target, shared, *resumes).await?),
+            None => {
+                let follower = Box::pin(self.start(target, shared, state)).await?;
+                state.follower.insert(follower)
+            }
         };
-        let (name, bytes) = shared.based.borrow().clone();
-        let is_due = self.keep_for.min(CHAIN_AGE_MAX) <= follower.age()
-            || bytes.max(CHAIN_BYTES_MIN) < follower.bytes;
-        let is_deleted = !follower.chain.still_exists().await?;
-        if is_deleted {
-            let text =
-                format!("{} or its backup was deleted; beginning again", follower.chain.name());
-            target.note(&Warning::Retry.of(text));
+        let based = Some(shared.based.borrow().clone());
+        let based = based.filter(|based| based.chain == follower.chain.name());
+        if let Some(based) = based.as_ref().filter(|based| based.chain != state.based) {
+            state.based.clone_from(&based.chain);
+            state.is_restorable = true;
+            follower.wake();
         }
-        if is_deleted
-            || (name == follower.chain.name() && is_due)
-            || follower.chain.source().recipients != self.recipients
-        {
+        let is_due = based.as_ref().is_some_and(|based| {
+            self.keep_for.min(CHAIN_AGE_MAX) <= follower.age()
+                || based.bytes.max(CHAIN_BYTES_MIN) < follower.bytes
+        });
+        if is_due || follower.chain.source().recipients != self.recipients {
             follower.roll(self.region().await?.0).await?;
+        } else if !follower.needs_round(self.client).await {
+            return Ok(None);
+        } else if let Some(damage) = self.find_damage(follower, based.as_ref()).await? {
+            state.is_restorable = false;
+            follower.roll(self.region().await?.0).await?;
+            self.report_loss(target, &damage).await;
         }
+        let was_in_doubt = std::mem::replace(&mut state.is_in_doubt, true);
+        let bytes = follower.bytes;
         let Some(round) = follower.round(self.client).await.map_err(usage_if_refused)? else {
-            let text = "another follower has written the next segment; run only one for each region and place";
-            target.note(&Warning::Retry.of(text));
-            (*slot, *resumes) = (None, true);
+            if !was_in_doubt {
+                let text = "another follower has written the next segment; run only one for each region and place";
+                target.note(&Warning::Retry.of(text));
+            }
+            *state = Archiving::default();
             return Ok(None);
         };
-        *resumes = !round.failure.as_ref().is_some_and(Error::is_gap);
-        if let Some(gap) = round.failure.as_ref().filter(|_| !*resumes) {
-            let text = format!(
-                "the continuous backup has a gap after {}, and begins again: {gap}",
-                show(round.restorable_ms)
-            );
-            target.note(&Warning::KnownLoss.of(&text));
-            status::report_to(
-                target,
-                self.client,
-                status::failed(self.place, &Failure::Other(text)),
-            )
-            .await;
-            *slot = None;
+        state.is_in_doubt = was_in_doubt && follower.bytes == bytes;
+        if let Some(gap) = round.failure.as_ref().filter(|failure| failure.is_gap()) {
+            let text = format!("it has a gap after {}: {gap}", show(round.restorable_ms));
+            self.report_loss(target, &text).await;
+            *state = Archiving { begins_again: true, ..Default::default() };
             return Ok(None);
         }
-        shared.chain.send_replace(Some(follower.chain.clone()));
+        if 0 < follower.bytes {
+            shared.chain.send_replace(Some(follower.chain.clone()));
+        }
         Ok(Some(round))
+    }
+
+    /// What the follower's own check or a verification has found in its chain.
+    async fn find_damage(
+        &self,
+        follower: &mut Follower<'_>,
+        based: Option<&Based>,
+    ) -> Result<Option<String>, Failure> {
+        let backup = based.map(|based| based.backup.as_str());
+        match (follower.check(backup).await, backup) {
+            (Ok(true), Some(backup)) => Ok(status::damage_of(self.client, backup).await),
+            (Ok(_), _) => Ok(None),
+            (Err(error), _) if error.is_damage() => Ok(Some(error.to_string())),
+            (Err(error), _) => Err(error.into()),
+        }
+    }
+
+    /// Tells the user and the region that some times cannot be restored.
+    async fn report_loss(&self, target: &Target, problem: &str) {
+        let text = format!("the continuous backup is incomplete: {problem}; beginning again");
+        target.note(&Warning::KnownLoss.of(&text));
+        let report = status::failed(self.place, &Failure::Other(text));
+        status::report_to(target, self.client, report).await;
     }
 
     async fn region(&self) -> Result<(Begin, ShardMap), Failure> {
@@ -177,28 +231,49 @@ impl Follow<'_> {
         &self,
         target: &'a Target,
         shared: &Shared<'a>,
-        resumes: bool,
+        state: &mut Archiving<'a>,
     ) -> Result<Follower<'a>, Failure> {
         let (region, map) = self.region().await?;
-        if resumes && let Some(mut follower) = Follower::resume(target, &region, &map).await? {
-            target.note(&format!("continuing {}", follower.chain.name()));
-            let periods = Archive::open(target).await?.periods;
-            match periods
-                .into_iter()
-                .find(|period| Some(&period.backup) == follower.chain.base.as_ref())
-            {
-                Some(period) => {
-                    _ = shared
-                        .based
-                        .send_replace((follower.chain.name().to_owned(), period.summary.bytes))
+        let options =
+            || FollowOptions { reader: status::reader_name(self.place), interval: self.interval };
+        if !state.begins_again {
+            match Follower::resume(target, &region, &map, options()).await {
+                Ok(Some(mut follower)) => {
+                    state.is_restorable = self.find_backup(target, shared, &mut follower).await?;
+                    return Ok(follower);
                 }
-                // Its backup was deleted, or is damaged.
-                None if follower.chain.base.is_some() => follower.roll(region).await?,
-                None => {}
+                Ok(None) => {}
+                Err(error) if error.is_damage() => {
+                    self.report_loss(target, &error.to_string()).await;
+                    state.begins_again = true;
+                }
+                Err(error) => return Err(error.into()),
             }
-            return Ok(follower);
         }
-        Ok(Follower::begin(target, self.client, region, &map).await?)
+        Ok(Follower::begin(target, self.client, region, &map, options()).await?)
+    }
+
+    /// Looks for the backup of a chain that is continued. Returns whether its next times can be restored.
+    async fn find_backup(
+        &self,
+        target: &Target,
+        shared: &Shared<'_>,
+        follower: &mut Follower<'_>,
+    ) -> Result<bool, Failure> {
+        let chain = follower.chain.name().to_owned();
+        target.note(&format!("continuing {chain}"));
+        let archive = Archive::open(target).await?;
+        let Some(backup) = follower.chain.base.clone() else {
+            return Ok(archive.reaches_end_of(&chain));
+        };
+        let period = archive.periods.iter().find(|period| period.backup == backup);
+        let Some(period) = period else {
+            follower.roll(self.region().await?.0).await?;
+            self.report_loss(target, &format!("backup {backup} is damaged or was deleted")).await;
+            return Ok(false);
+        };
+        shared.based.send_replace(Based { chain, backup, bytes: period.summary.bytes });
+        Ok(true)
     }
 
     async fn report(&self, target: &Target, round: &Round, told: &mut Told) {
@@ -221,7 +296,7 @@ impl Follow<'_> {
         let (mut chains, mut pause) = (shared.chain.subscribe(), self.interval);
         loop {
             let lacks_backup = |chain: &Option<Chain<'_>>| {
-                chain.as_ref().is_some_and(|it| it.name() != shared.based.borrow().0)
+                chain.as_ref().is_some_and(|it| it.name() != shared.based.borrow().chain)
             };
             let Some(chain) =
                 chains.wait_for(lacks_backup).await.ok().and_then(|chain| chain.clone())
@@ -229,8 +304,8 @@ impl Follow<'_> {
                 continue;
             };
             match Box::pin(self.make_backup(target, &chain, io)).await {
-                Ok(bytes) => {
-                    shared.based.send_replace((chain.name().to_owned(), bytes));
+                Ok(based) => {
+                    shared.based.send_replace(based);
                     pause = self.interval;
                 }
                 Err(failure) if is_final(&failure) => return failure,
@@ -246,13 +321,12 @@ impl Follow<'_> {
         }
     }
 
-    /// Returns its size.
     async fn make_backup(
         &self,
         target: &Target,
         chain: &Chain<'_>,
         io: &mut Io,
-    ) -> Result<u64, Failure> {
+    ) -> Result<Based, Failure> {
         let (place, recipients) = (self.place, self.recipients.clone());
         let create = Create {
             place,
@@ -282,7 +356,7 @@ impl Follow<'_> {
             target
                 .note(&Warning::Housekeeping.of(format!("old backups were not deleted: {error}")));
         }
-        Ok(summary.bytes)
+        Ok(Based { chain: chain.name().to_owned(), backup: name.clone(), bytes: summary.bytes })
     }
 
     /// Deletes the chains before the newest one whose backup was complete `keep_for` ago.

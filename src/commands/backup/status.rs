@@ -24,6 +24,8 @@ use crate::output::{Format, MessageJson, json_list, show_timestamp, table_with_o
 
 /// Limit on a report. The region may be the reason why a backup failed.
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// A reader's name has at most 128 bytes.
+const READER_PLACE_BYTES_MAX: usize = 120;
 
 /// Reports the outcome of a backup. If the region does not record it, the command prints the reason
 /// and does not fail.
@@ -78,6 +80,29 @@ pub(super) fn verified(place: &str, name: &str) -> Report {
 pub(super) fn failed(place: &str, failure: &Failure) -> Report {
     let problem = without_credentials(&failure.to_string());
     Report::Failed(v1::FailedBackup { place: public_place(place), fail_time: None, problem })
+}
+
+/// The damage that a verification has reported for this backup, unless a later backup is complete.
+pub(super) async fn damage_of(client: &Client, backup: &str) -> Option<String> {
+    let regions = tokio::time::timeout(TIMEOUT, client.admin().list_regions()).await.ok()?.ok()?;
+    let failed = regions.regions.into_iter().find(|region| region.local)?.backups?.failed?;
+    failed.problem.starts_with(&damage_prefix(backup)).then_some(failed.problem)
+}
+
+/// Reports that a verification has found damage in a follower's backup, or in the changes after it.
+pub(super) fn damaged(place: &str, backup: &str, failure: &Failure) -> Report {
+    failed(place, &Failure::Other(format!("{}{failure}", damage_prefix(backup))))
+}
+
+fn damage_prefix(backup: &str) -> String {
+    format!("the verification of {backup} has failed: ")
+}
+
+/// The name under which the region keeps its change log for the follower of a place.
+pub(super) fn reader_name(place: &str) -> String {
+    let place = public_place(place);
+    let start = place.ceil_char_boundary(place.len().saturating_sub(READER_PLACE_BYTES_MAX));
+    format!("backup {}", &place[start..])
 }
 
 /// The place as others may see it: an absolute path, or a URL without credentials.

@@ -1,8 +1,9 @@
-//! `backup verify`: restores a backup in memory, and reports a success to the region.
+//! `backup verify`: restores a backup in memory, and reports a success to the region, or damage of a continuous backup.
 
 use std::{collections::BTreeMap, io::Write, path::Path};
 
-use tombolo_backup::{Backup, Contents, Summary, Verifier, choose};
+use tombolo_archive::Archive;
+use tombolo_backup::{Backup, Contents, Identities, Summary, Verifier, choose};
 use tombolo_health::show::counted;
 use tombolo_text::printable;
 
@@ -27,7 +28,28 @@ pub(super) async fn verify(
     let (backup, summary) = open(&target, &name, identity).await?;
     let name = printable(backup.name());
     writeln!(io.err, "verifying {name} of {}", printable(&summary.source()))?;
-    let contents = check(&backup, &summary, io).await?;
+    let identities = identity.map(Identities::read).transpose()?;
+    let archive = Archive::of(&target, vec![(backup.name().to_owned(), summary.clone())]).await?;
+    let checked = async {
+        let contents = check(&backup, &summary, io).await?;
+        Ok::<_, Failure>((contents, archive.verify(backup.name(), identities.as_ref()).await?))
+    };
+    let (contents, until) = match Box::pin(checked).await {
+        Ok(checked) => checked,
+        Err(failure) => {
+            // The follower then begins a new chain.
+            if let Ok((client, cluster)) = &region
+                && matches!(failure.exit(), Exit::Other)
+                && !matches!(failure, Failure::PipeClosed)
+                && !archive.periods.is_empty()
+                && (&cluster.cluster_id, &cluster.region) == (&summary.cluster_id, &summary.region)
+                && !summary.is_of_namesake(cluster)
+            {
+                status::report(client, status::damaged(place, backup.name(), &failure), io).await?;
+            }
+            return Err(failure);
+        }
+    };
     verdict::note_missing(&summary, io)?;
     verdict::note_deleted(&contents, io)?;
     if policies::is_incomplete(&summary)
@@ -36,11 +58,7 @@ pub(super) async fn verify(
         writeln!(io.err, "{name} is undamaged, but lacks data of the region")?;
         return Ok(Exit::Other);
     }
-    let identities = identity.map(tombolo_backup::Identities::read).transpose()?;
-    let archive =
-        tombolo_archive::Archive::of(&target, vec![(backup.name().to_owned(), summary.clone())])
-            .await?;
-    if let Some(until) = archive.verify(backup.name(), identities.as_ref()).await? {
+    if let Some(until) = until {
         writeln!(
             io.err,
             "the changes that follow it are undamaged up to {}",

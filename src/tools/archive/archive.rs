@@ -1,13 +1,20 @@
 //! The chains of a place, and the times that they can restore.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
+use futures::future::try_join_all;
 use tombolo_backup::{
     Chain, Horizon, Identities, Segment, SegmentIndex, Summary, Target, complete_backups,
 };
 use tombolo_proto::v1::ExportChangesResponse;
 
 use crate::{Error, Progress, millis, show};
+
+/// The chains whose ends are read at once.
+const CHAINS_AT_ONCE: usize = 16;
 
 /// The times that one backup and the changes after it can restore.
 #[derive(Clone, Debug)]
@@ -20,8 +27,8 @@ pub struct Period {
     pub horizons: BTreeMap<String, Horizon>,
     /// Why later segments cannot be used.
     pub damage: Option<String>,
-    /// The positions of its chains in the archive, each with the number after its last segment.
-    chains: Vec<(usize, u64)>,
+    /// The positions of its chains in the archive, each with the batches of its segments.
+    chains: Vec<(usize, Vec<Range<u64>>)>,
 }
 
 /// The lowest horizon, and its region. The writes of the regions in `without` may be missing.
@@ -51,7 +58,7 @@ pub struct Archive<'a> {
 
 /// How a chain ends.
 struct End {
-    number: u64,
+    batches: Vec<Range<u64>>,
     /// The checksum of the segment before its first one, and of its last one.
     link: Option<(String, String)>,
     horizons: BTreeMap<String, Horizon>,
@@ -63,23 +70,33 @@ impl End {
         let extent = chain.extent().await?;
         let damage =
             extent.has_gap.then(|| format!("{} lacks segment {}", chain.name(), extent.end));
-        let mut end = Self { number: extent.end, link: None, horizons: BTreeMap::new(), damage };
-        while chain.first() < end.number {
-            let (first, last) =
-                (chain.segment(chain.first()).await, chain.segment(end.number - 1).await);
-            let number = if first.is_err() { chain.first() } else { end.number - 1 };
-            match first.and_then(|first| Ok((first, last?))) {
-                Ok((first, last)) => {
-                    let link = Some((first.index.previous, last.checksum));
-                    return Ok(Self { link, horizons: last.index.horizons, ..end });
-                }
-                Err(error @ tombolo_backup::BackupError::Damaged { .. }) => {
-                    (end.number, end.damage) = (number, Some(error.to_string()));
-                }
-                Err(error) => return Err(error.into()),
+        let mut end = Self { batches: Vec::new(), link: None, horizons: BTreeMap::new(), damage };
+        if extent.end == chain.first() {
+            return Ok(end);
+        }
+        let Some(first) = end.read(chain, chain.first()).await? else { return Ok(end) };
+        for number in (chain.first()..extent.end).rev() {
+            if let Some(last) = end.read(chain, number).await? {
+                end.batches = extent.batches();
+                end.batches.retain(|batch| batch.start <= number);
+                end.batches.iter_mut().for_each(|batch| batch.end = batch.end.min(number + 1));
+                end.link = Some((first.index.previous, last.checksum));
+                end.horizons = last.index.horizons;
+                break;
             }
         }
         Ok(end)
+    }
+
+    /// `None` if the segment is damaged, which ends the chain before it.
+    async fn read(&mut self, chain: &Chain<'_>, number: u64) -> Result<Option<Segment>, Error> {
+        match chain.segment(number).await {
+            Err(error @ tombolo_backup::BackupError::Damaged { .. }) => {
+                self.damage = Some(error.to_string());
+                Ok(None)
+            }
+            segment => Ok(Some(segment?)),
+        }
     }
 }
 
@@ -98,8 +115,8 @@ impl<'a> Archive<'a> {
     /// If the place cannot be read.
     pub async fn of(target: &'a Target, backups: Vec<(String, Summary)>) -> Result<Self, Error> {
         let (chains, mut ends, mut periods) = (Chain::all(target).await?, Vec::new(), Vec::new());
-        for chain in &chains {
-            ends.push(End::of(chain).await?);
+        for some in chains.chunks(CHAINS_AT_ONCE) {
+            ends.extend(try_join_all(some.iter().map(End::of)).await?);
         }
         let successor = |&earlier: &usize| {
             let (_, last) =
@@ -126,7 +143,8 @@ impl<'a> Archive<'a> {
                 continue;
             }
             let linked = Vec::from_iter(
-                std::iter::successors(Some(position), successor).map(|it| (it, ends[it].number)),
+                std::iter::successors(Some(position), successor)
+                    .map(|chain| (chain, ends[chain].batches.clone())),
             );
             let End { horizons, damage, .. } =
                 &ends[linked.last().map_or(position, |(last, _)| *last)];
@@ -135,6 +153,14 @@ impl<'a> Archive<'a> {
             periods.push(Period { backup, summary, from, horizons, damage, chains: linked });
         }
         Ok(Self { target, chains, periods, backups })
+    }
+
+    /// Whether some backup can restore the times at the end of the chain with this name.
+    pub fn reaches_end_of(&self, chain: &str) -> bool {
+        self.periods.iter().any(|period| {
+            period.damage.is_none()
+                && period.chains.last().is_some_and(|(last, _)| self.chains[*last].name() == chain)
+        })
     }
 
     /// The period with the newest backup that can restore a time.
@@ -194,11 +220,14 @@ impl<'a> Archive<'a> {
     ) -> Result<Indexes, Error> {
         let (mut read, mut checksum, mut progress) =
             (Indexes::default(), None, Progress::new(self.target));
-        for (chain, end) in
-            period.chains.iter().map(|&(position, end)| (&self.chains[position], end))
-        {
-            for number in chain.first()..end {
-                let segment = match chain.segment(number).await {
+        let mut batches = Vec::new();
+        for (position, of_chain) in &period.chains {
+            batches.extend(of_chain.iter().map(|batch| (&self.chains[*position], batch.clone())));
+        }
+        for (chain, batch) in batches {
+            let segments = chain.segments(batch.clone()).await;
+            for (number, segment) in batch.zip(segments) {
+                let segment = match segment {
                     Err(error @ tombolo_backup::BackupError::Damaged { .. }) => {
                         return Ok(Indexes { damage: Some(error.to_string()), ..read });
                     }

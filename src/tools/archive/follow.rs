@@ -1,16 +1,22 @@
-//! Adds a region's changes to a chain, one segment in each round.
+//! Adds a region's changes to a chain, one segment in each round. While nothing changes, rounds are rare.
 //!
 //! All state is in the place. A round that fails or is dropped has no effect, unless its segment was written; then the
 //! next round notices that, and the follower must resume.
 
+mod schedule;
+
 use std::{collections::BTreeMap, time::Duration};
 
-use tombolo_backup::{BackupError, Begin, Chain, PartWriter, SegmentIndex, Target};
+use tokio::time::Instant;
+use tombolo_backup::{
+    BackupError, BaseObjects, Begin, Chain, ObjectSizes, PartWriter, SegmentIndex, Target,
+};
 use tombolo_client::Client;
-use tombolo_core::{HybridTime, NamespaceId, split::ShardMap};
+use tombolo_core::{Change, HybridTime, NamespaceId, catalog::RegionBackups, split::ShardMap};
 use tombolo_proto::v1::{ExportChangesRequest, ExportChangesResponse};
 
-use crate::{Error, horizon::Horizons, position::Position};
+use self::schedule::SegmentSchedule;
+use crate::{Error, archive::lowest, horizon::Horizons, position::Position};
 
 /// A follower that resumes reads at most this many segments.
 const CHECKPOINT_INTERVAL: u64 = 64;
@@ -28,8 +34,16 @@ pub struct Round {
     pub failure: Option<Error>,
 }
 
+pub struct FollowOptions {
+    /// The name under which the region keeps its change log for the follower.
+    pub reader: String,
+    /// How often the caller asks [`Follower::needs_round`].
+    pub interval: Duration,
+}
+
 pub struct Follower<'a> {
     target: &'a Target,
+    reader: String,
     pub chain: Chain<'a>,
     /// The size of the chain's segments.
     pub bytes: u64,
@@ -37,17 +51,40 @@ pub struct Follower<'a> {
     next: SegmentIndex,
     position: Position,
     horizons: Horizons,
+    schedule: SegmentSchedule,
+    /// As [`BaseObjects::needed`].
+    base_objects: ObjectSizes,
 }
 
 impl<'a> Follower<'a> {
-    /// Continues the latest chain of a region; `None` if there is none, or it is damaged.
+    fn new(
+        target: &'a Target,
+        options: FollowOptions,
+        chain: Chain<'a>,
+        position: Position,
+    ) -> Self {
+        Self {
+            target,
+            reader: options.reader,
+            bytes: 0,
+            next: SegmentIndex { number: chain.first(), ..Default::default() },
+            chain,
+            position,
+            horizons: Horizons::default(),
+            schedule: SegmentSchedule::new(options.interval, Instant::now()),
+            base_objects: ObjectSizes::new(),
+        }
+    }
+
+    /// Continues the latest chain of a region; `None` if there is none.
     ///
     /// # Errors
-    /// If the place cannot be read.
+    /// If the place cannot be read, or that chain [is damaged](Error::is_damage).
     pub async fn resume(
         target: &'a Target,
         region: &Begin,
         map: &ShardMap,
+        options: FollowOptions,
     ) -> Result<Option<Self>, Error> {
         let chains = Chain::all(target).await?;
         for chain in
@@ -55,40 +92,29 @@ impl<'a> Follower<'a> {
         {
             let extent = chain.extent().await?;
             if extent.has_gap {
-                target.note_damaged_chain(format!("{} lacks segment {}", chain.name(), extent.end));
-                return Ok(None);
+                let problem = format!("it lacks segment {}", extent.end);
+                return Err(
+                    BackupError::Damaged { object: chain.name().to_owned(), problem }.into()
+                );
             }
             if extent.end == chain.first() {
                 continue;
             }
-            let read = async {
-                let last = chain.segment(extent.end - 1).await?;
-                Ok((Position::after(map.tree(), &chain, &last).await?, last))
+            let last = chain.segment(extent.end - 1).await?;
+            let position = Position::after(map.tree(), &chain, &last).await?;
+            let SegmentIndex { horizons, regions, .. } = last.index;
+            let next = SegmentIndex {
+                number: extent.end,
+                previous: last.checksum,
+                regions,
+                ..Default::default()
             };
-            return match read.await {
-                Ok((position, last)) => {
-                    let SegmentIndex { horizons, regions, .. } = last.index;
-                    let next = SegmentIndex {
-                        number: extent.end,
-                        previous: last.checksum,
-                        regions,
-                        ..Default::default()
-                    };
-                    Ok(Some(Self {
-                        target,
-                        chain,
-                        bytes: extent.bytes,
-                        next,
-                        position,
-                        horizons: Horizons::new(horizons),
-                    }))
-                }
-                Err(Error::Backup(error @ BackupError::Damaged { .. })) => {
-                    target.note_damaged_chain(error);
-                    Ok(None)
-                }
-                Err(error) => Err(error),
-            };
+            return Ok(Some(Self {
+                bytes: extent.bytes,
+                next,
+                horizons: Horizons::new(horizons),
+                ..Self::new(target, options, chain, position)
+            }));
         }
         Ok(None)
     }
@@ -102,17 +128,15 @@ impl<'a> Follower<'a> {
         client: &Client,
         region: Begin,
         map: &ShardMap,
+        options: FollowOptions,
     ) -> Result<Self, Error> {
         let (mut position, mut read) = (Position::new(map.tree(), map.groups()), Vec::new());
-        let request = ExportChangesRequest { from_now: true, ..Default::default() };
+        let reader = options.reader.clone();
+        let request = ExportChangesRequest { from_now: true, reader, ..Default::default() };
         while let Some(shard) = position.shards().into_iter().find(|shard| !read.contains(shard)) {
             read.extend(position.read(client, shard, &request).await?.map(|_| shard));
         }
-        let (chain, next) = (
-            Chain::begin(target, region, 1).await?,
-            SegmentIndex { number: 1, ..Default::default() },
-        );
-        Ok(Self { target, chain, bytes: 0, next, position, horizons: Horizons::default() })
+        Ok(Self::new(target, options, Chain::begin(target, region, 1).await?, position))
     }
 
     /// Continues without a gap in a new chain. It needs a round, and then a backup.
@@ -121,6 +145,9 @@ impl<'a> Follower<'a> {
     /// If the place cannot be written.
     pub async fn roll(&mut self, region: Begin) -> Result<(), Error> {
         (self.chain, self.bytes) = (Chain::begin(self.target, region, self.next.number).await?, 0);
+        self.base_objects.clear();
+        self.schedule.note_check(Instant::now(), 0);
+        self.wake();
         Ok(())
     }
 
@@ -128,7 +155,50 @@ impl<'a> Follower<'a> {
         self.target.now().duration_since(self.chain.begun()).unwrap_or_default()
     }
 
-    /// Writes the next segment. Returns `None` if another follower has written it.
+    /// Makes the next rounds follow soon, as after a change.
+    pub fn wake(&mut self) {
+        self.schedule.wake();
+    }
+
+    /// Whether the region has changes, or it is time to record that it has none. This asks neither the place nor other
+    /// regions.
+    pub async fn needs_round(&self, client: &Client) -> bool {
+        if self.schedule.is_segment_due(Instant::now()) {
+            return true;
+        }
+        let mut position = self.position.clone();
+        let request = ExportChangesRequest { reader: self.reader.clone(), ..Default::default() };
+        for shard in self.position.shards() {
+            match position.read(client, shard, &request).await {
+                Ok(Some(response)) if !has_news(&response) => {}
+                // The round reports a failure.
+                _ => return true,
+            }
+        }
+        position.shards() != self.position.shards()
+    }
+
+    /// Checks the chain and its backup `base`, if that is due. Returns whether it was.
+    ///
+    /// # Errors
+    /// If the place cannot be read, or the chain [is damaged](Error::is_damage).
+    pub async fn check(&mut self, base: Option<&str>) -> Result<bool, Error> {
+        let segments = self.next.number - self.chain.first();
+        if !self.schedule.is_check_due(Instant::now(), segments) {
+            // Values must not gather in a chain that was deleted.
+            if self.schedule.is_busy() {
+                self.chain.check_head().await?;
+            }
+            return Ok(false);
+        }
+        let base = base.map(|backup| BaseObjects { backup, needed: &mut self.base_objects });
+        self.chain.check(self.next.number, self.bytes, base).await?;
+        self.schedule.note_check(Instant::now(), segments);
+        Ok(true)
+    }
+
+    /// Writes the next segment, unless a shard has failed and the others have no changes. Returns `None` if the place
+    /// already has another segment with its number.
     ///
     /// # Errors
     /// If the place cannot be written, or a namespace requires encryption and the chain has none.
@@ -139,6 +209,8 @@ impl<'a> Follower<'a> {
             (Round::default(), PartWriter::default(), false);
         let (mut finished, mut asked, mut may_need_encryption) =
             (BTreeMap::new(), Vec::new(), false);
+        let begun = Instant::now();
+        let mut has_changes = false;
         while !is_full {
             let mut shards = position.shards();
             shards.retain(|shard| !finished.contains_key(shard));
@@ -146,8 +218,11 @@ impl<'a> Follower<'a> {
                 break;
             }
             for shard in shards {
+                // The region may trim its log up to a reader's cursors, so those must be in the place.
+                let is_stored = position.cursors.get(&shard) == self.position.cursors.get(&shard);
                 let request = ExportChangesRequest {
                     with_marks: !asked.contains(&shard),
+                    reader: if is_stored { self.reader.clone() } else { String::new() },
                     ..Default::default()
                 };
                 let mut response = match position.read(client, shard, &request).await {
@@ -175,11 +250,17 @@ impl<'a> Follower<'a> {
                         .map(|&id| (id, self.horizons.stored.clone())),
                 );
                 finished.extend((!response.more).then_some((shard, Some(response.hybrid_time))));
+                has_changes |= has_news(&response);
                 may_need_encryption |= may_change_policies(&response);
                 response.namespaces.retain(|namespace| !namespace.changes.is_empty());
                 response.namespaces.iter_mut().for_each(|namespace| namespace.cursor = None);
                 is_full |= !response.namespaces.is_empty() && changes.add(&response);
             }
+        }
+        if round.failure.is_some() && !has_changes {
+            round.restorable_ms = lowest(&self.horizons.stored, &[]).0;
+            self.wake();
+            return Ok(Some(round));
         }
         if may_need_encryption {
             check_encryption(client, self.chain.source()).await?;
@@ -200,7 +281,8 @@ impl<'a> Follower<'a> {
             .min()
             .flatten();
         round.archived_ms = read_at.map(|time| HybridTime::from_bits(time).physical_ms());
-        round.restorable_ms = index.horizons.values().map(|horizon| horizon.ms).min().unwrap_or(0);
+        round.restorable_ms = lowest(&index.horizons, &[]).0;
+        self.schedule.note_segment(begun, has_changes);
         self.next = SegmentIndex {
             number: index.number + 1,
             previous,
@@ -210,6 +292,21 @@ impl<'a> Follower<'a> {
         (self.position, self.horizons, self.bytes) = (position, horizons, self.bytes + bytes);
         Ok(Some(round))
     }
+}
+
+/// Whether a response is worth a segment. The reports of backups are not: each segment leads to another report.
+fn has_news(response: &ExportChangesResponse) -> bool {
+    let reports = RegionBackups::catalog_keys();
+    let is_report = |encoded: &bytes::Bytes| {
+        Change::from_bytes(encoded.clone())
+            .is_ok_and(|change| change.deltas.iter().all(|delta| reports.contains(&delta.key)))
+    };
+    response.more
+        || !response.ended_namespace_ids.is_empty()
+        || response.namespaces.iter().any(|namespace| {
+            namespace.namespace_id != NamespaceId::CATALOG.0
+                || !namespace.changes.iter().all(is_report)
+        })
 }
 
 /// Whether the catalog has changed, or a namespace is read for the first time.

@@ -27,7 +27,7 @@ pub mod undo;
 use std::time::{Duration, SystemTime};
 
 pub use archive::{Archive, Period};
-pub use follow::{Follower, Round, check_encryption};
+pub use follow::{FollowOptions, Follower, Round, check_encryption};
 pub use rebuild::{Rebuilt, RestoreAt, rebuild};
 pub use tombolo_backup::millis;
 use tombolo_backup::{BackupError, Target};
@@ -58,6 +58,11 @@ impl From<DecodeError> for Error {
 }
 
 impl Error {
+    /// Whether an object in the place is missing or damaged, or cannot be read.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Backup(BackupError::Damaged { .. }))
+    }
+
     /// Whether the region's change log does not continue the archive.
     pub fn is_gap(&self) -> bool {
         matches!(self, Self::Client(error) if error.reason() == Some("CHANGES_MISSING"))

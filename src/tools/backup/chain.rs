@@ -10,9 +10,15 @@
 //! * The base began after the first segment was read, so the segments have every change that it lacks.
 //! * Each segment has the checksum of the one before it, also across chains, unless changes are missing between them.
 //! * An index has no keys or values, so a follower resumes without a private key.
+//! * An object that the place refuses to return is damage of its own chain, and of no other.
+
+mod check;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::BTreeMap,
+    ops::Range,
     time::{Duration, SystemTime},
 };
 
@@ -22,9 +28,10 @@ use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use tombolo_proto::v1::{ChangeCursor, ExportChangesResponse};
 
+pub use self::check::{BaseObjects, ObjectSizes};
 use crate::{
-    Backup, BackupError, Begin, Identities, PartReader, PartWriter, Target, begun_at,
-    part::PART_BYTES_MAX,
+    Backup, BackupError, Begin, Identities, PartReader, PartWriter, StoreError, Target, begun_at,
+    part::PART_BYTES_MAX, store::Object,
 };
 
 const FORMAT: u32 = 1;
@@ -33,6 +40,9 @@ const HEAD: &str = "chain.json";
 const BASE: &str = "base.json";
 /// Names that a new chain tries, one in each second.
 const ATTEMPTS: u32 = 16;
+/// Of the segments that are fetched at once, unless that is only one.
+const BATCH_SEGMENTS_MAX: u64 = 64;
+const BATCH_BYTES_MAX: u64 = 64 << 20;
 
 /// The readable part of a segment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,13 +121,38 @@ pub struct Chain<'a> {
 }
 
 /// The segments that a chain has.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Extent {
     /// The number after the last segment that follows the first one without a gap.
     pub end: u64,
     /// Whether the segment with that number is missing, although other ones exist.
     pub has_gap: bool,
     pub bytes: u64,
+    /// Of each segment before `end`.
+    sizes: Vec<u64>,
+}
+
+impl Extent {
+    /// Divides the numbers of the segments before `end` into ranges for [`Chain::segments`].
+    pub fn batches(&self) -> Vec<Range<u64>> {
+        let mut batches = Vec::<Range<u64>>::new();
+        let mut bytes = 0;
+        for (number, size) in (self.end - self.sizes.len() as u64..self.end).zip(&self.sizes) {
+            bytes += size;
+            match batches.last_mut() {
+                Some(last)
+                    if number - last.start < BATCH_SEGMENTS_MAX && bytes <= BATCH_BYTES_MAX =>
+                {
+                    last.end += 1
+                }
+                _ => {
+                    batches.push(number..number + 1);
+                    bytes = *size;
+                }
+            }
+        }
+        batches
+    }
 }
 
 impl<'a> Chain<'a> {
@@ -130,10 +165,11 @@ impl<'a> Chain<'a> {
         for name in target.folders_where(Self::is_name).await? {
             let folder = Backup::new(target, name.clone());
             let read = async { Ok((folder.read::<Head>(HEAD).await?, folder.read(BASE).await?)) };
-            match read.await {
+            match read.await.map_err(unreadable) {
                 Ok((Some(head), _)) if head.format > FORMAT => {
                     return Err(BackupError::Version(name));
                 }
+                Ok((None, Some(_))) => target.note_damaged_chain(missing(folder.object(HEAD))),
                 Ok((head, base)) => {
                     chains.extend(head.map(|head| Self { target, name, head, base }))
                 }
@@ -198,7 +234,10 @@ impl<'a> Chain<'a> {
     /// # Errors
     /// If the place cannot be read.
     pub async fn extent(&self) -> Result<Extent, BackupError> {
-        let objects = self.target.objects(&self.name).await?;
+        Ok(self.extent_of(&self.target.objects(&self.name).await?))
+    }
+
+    fn extent_of(&self, objects: &[Object]) -> Extent {
         let sizes = BTreeMap::<u64, u64>::from_iter(
             objects.iter().filter_map(|it| Some((it.name.parse().ok()?, it.bytes))),
         );
@@ -207,14 +246,15 @@ impl<'a> Chain<'a> {
         let end = (self.first()..u64::MAX)
             .find(|number| !is_whole || !sizes.contains_key(number))
             .unwrap_or(u64::MAX);
-        Ok(Extent {
+        Extent {
             end,
             has_gap: !is_whole || sizes.range(end..).next().is_some(),
             bytes: sizes.values().sum(),
-        })
+            sizes: sizes.range(self.first()..end).map(|(_, &bytes)| bytes).collect(),
+        }
     }
 
-    /// Writes a segment, and returns its checksum and its size; `None` if it exists.
+    /// Writes a segment, and returns its checksum and its size; `None` if it exists with other contents.
     ///
     /// # Errors
     /// If the place cannot be written.
@@ -230,13 +270,21 @@ impl<'a> Chain<'a> {
             content.extend(changes.finish(object.clone(), &self.source().recipients)?.1);
         }
         let checksum = blake3::hash(&content).to_hex().to_string();
-        let stored = [checksum.as_bytes(), b"\n", &content].concat();
+        let stored = Bytes::from([checksum.as_bytes(), b"\n", &content].concat());
         let bytes = stored.len() as u64;
-        Ok(self.target.create(&object, stored).await?.then_some((checksum, bytes)))
+        // A store may keep an object but answer with an error. The repeated request then finds the object.
+        let is_own = self.target.create(&object, stored.clone()).await?
+            || self.target.get(&object, PART_BYTES_MAX).await? == Some(stored);
+        Ok(is_own.then_some((checksum, bytes)))
+    }
+
+    /// Fetches one of the [`Extent::batches`] at once.
+    pub async fn segments(&self, numbers: Range<u64>) -> Vec<Result<Segment, BackupError>> {
+        futures::future::join_all(numbers.map(|number| self.segment(number))).await
     }
 
     /// # Errors
-    /// If the segment is missing or damaged.
+    /// [`BackupError::Damaged`] if the segment is missing or damaged, or the place refuses to return it.
     pub async fn segment(&self, number: u64) -> Result<Segment, BackupError> {
         let object = self.object(number);
         let damaged = |problem: &str| BackupError::Damaged {
@@ -246,8 +294,9 @@ impl<'a> Chain<'a> {
         let stored = self
             .target
             .get(&object, PART_BYTES_MAX)
-            .await?
-            .ok_or_else(|| damaged("it is missing"))?;
+            .await
+            .map_err(unreadable)?
+            .ok_or_else(|| missing(object.clone()))?;
         let (stated, content) = split_line(&stored);
         let checksum = blake3::hash(&content).to_hex().to_string();
         if stated != checksum {
@@ -341,25 +390,22 @@ impl<'a> Chain<'a> {
         Ok(())
     }
 
-    /// Whether neither it nor its backup has been deleted. If it has, this deletes the segments that were added meanwhile.
-    ///
-    /// # Errors
-    /// If the place cannot be read.
-    pub async fn still_exists(&self) -> Result<bool, BackupError> {
-        let folder = Backup::new(self.target, self.name.clone());
-        if !folder.has(HEAD).await? {
-            return Self::delete_folder(self.target, &self.name).await.map(|()| false);
-        }
-        match folder.read::<String>(BASE).await {
-            Ok(Some(base)) => Backup::new(self.target, base).has(crate::backup::SUMMARY).await,
-            Ok(None) => Ok(true),
-            Err(BackupError::Damaged { .. }) => Ok(false),
-            Err(error) => Err(error),
-        }
-    }
-
     fn object(&self, number: u64) -> String {
         format!("{}/{number:012}", self.name)
+    }
+}
+
+fn missing(object: String) -> BackupError {
+    BackupError::Damaged { object, problem: "it is missing or was deleted".to_owned() }
+}
+
+/// Turns the refusal to return an object, such as one in an archive class, into damage. An outage is none.
+fn unreadable(error: BackupError) -> BackupError {
+    match error {
+        BackupError::Store { object, source: StoreError::Denied(why) | StoreError::Other(why) } => {
+            BackupError::Damaged { object, problem: format!("it cannot be read: {why}") }
+        }
+        other => other,
     }
 }
 

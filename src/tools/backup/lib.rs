@@ -52,7 +52,7 @@ mod verify;
 use std::path::PathBuf;
 
 pub use backup::{Backup, Begin, Summary, begun_at};
-pub use chain::{Chain, Cursor, Extent, Horizon, Segment, SegmentIndex};
+pub use chain::{BaseObjects, Chain, Cursor, Extent, Horizon, ObjectSizes, Segment, SegmentIndex};
 pub use choice::{Choice, choose};
 pub use contents::{Contents, StoredNamespace};
 pub use cut::Cut;

@@ -1,5 +1,7 @@
 //! `backup follow` and `backup restore --at`.
 
+mod follower;
+
 use std::path::PathBuf;
 
 use tombolo_client::proto::NamespacePolicy;
