@@ -71,15 +71,20 @@ def test_a_query_of_a_tag_continues_from_tokens_and_positions(db: Handle, node: 
 
 
 def test_a_query_is_incomplete_only_if_that_is_allowed(db: Handle, node: Node, key: str) -> None:
-    large = json.dumps({"n": "x" * 5000})
-    db = indexed(db, node, key, tombolo.Index("/n"), {"small": '{"n": 1}', "large": large})
+    large = json.dumps({"n": list(range(3000))})
+    long_key = "k" * 3000
+    index = tombolo.Index([tombolo.IndexField("/n", each=True)])
+    db = indexed(db, node, key, index, {"small": '{"n": 1}', long_key: large})
+    with tombolo.Client(node.endpoints, timeout=PATIENCE) as admin:
+        (status,) = admin.namespace(key).policy.list_indexes()
+    assert status.left_out == (tombolo.LeftOutKeys("too_large", "/n", 1, at_least=False),)
     assert failure(db.send("put", key="new", value=large)).reason == "INDEX_VALUE_TOO_LARGE"
     for call in ("query", "query_page"):
         assert failure(db.send(call)).reason == "INDEX_INCOMPLETE"
         for equal, entries in [(1, [["small", '{"n": 1}']]), (2, [])]:
             result = db(call, equal=[number(equal)], allow_incomplete=True)
             assert (result["entries"], result["incomplete"]) == (entries, True)
-    db("delete", key="large")
+    db("delete", key=long_key)
     assert found(db, allow_incomplete=True) == ["small"]
 
 

@@ -6,36 +6,48 @@
 //! Invariants:
 //! * A replica has exactly the entries of its stored keys before [`Build::next`], however its log was grouped into runs.
 //! * Entries ignore time, so that they depend only on the records. A query checks each hit against the present value.
-//! * The entries of a value never change with a release. The vectors in the tests are part of the stored format.
+//! * The entries of a value in an [`EntryFormat`] never change. The vectors in the tests are part of the stored format.
 //!
 //! * `json`: finds fields in a value.
 //! * `term`: their encoding.
+//! * `omission`: why a key has no term.
+//! * `plan`: the steps of builds.
 //! * `select`: the entries that a query asks for.
 //! * `update`: the entries that a run adds and removes.
 
 mod json;
+mod omission;
+mod plan;
 mod select;
 mod term;
 #[cfg(test)]
 mod tests;
 mod update;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use bytes::Bytes;
 
 pub use self::{
     json::Json,
+    omission::{Omission, OmissionCause},
+    plan::StepLimits,
     select::{Filter, Gap, Part, Selection, oversized_entries},
     term::Scalar,
-    update::{Assembler, Changed, EntryChange, Records, Value, each_value, update},
+    update::{
+        Assembler, Changed, EntryChange, KeyBound, Records, RunKeys, Value, each_value, update,
+    },
 };
 use crate::{
-    codec::{Codec as _, Writer, fields, variants},
-    element::{PATH_DEPTH_MAX, put_part, take_part},
+    codec::{Added, Codec, DecodeError, Reader, Writer, fields, variants},
+    element::{PATH_DEPTH_MAX, prefix_end, put_part, take_part},
     execute::ShardState,
     id::NamespaceId,
     key_hash::tag_position,
+    level,
     record::Rule,
 };
 
@@ -52,6 +64,8 @@ const DEFINITIONS_BYTES_MAX: usize = 64 << 10;
 const FIELD_BYTES_MAX: usize = 4 << 10;
 /// The same in an index over an array, and the number of that array's elements.
 const EACH_MAX: usize = 256;
+/// Of the entries of one value. Only an array of more than [`EACH_MAX`] elements can reach it.
+const VALUE_ENTRIES_BYTES_MAX: usize = 8 << 20;
 
 /// The indexes of a namespace, by their names.
 pub type Definitions = BTreeMap<String, Definition>;
@@ -74,7 +88,26 @@ pub struct Field {
     pub each: bool,
 }
 
-/// Why a field of a value cannot be indexed.
+impl Field {
+    /// The texts under which a value may be indexed: that of the field, or those of its elements.
+    fn texts<'a>(&self, found: &'a [u8]) -> Vec<&'a [u8]> {
+        match self.each && found.starts_with(b"[") {
+            true => json::children(found).map(|(_, text)| text).collect(),
+            false => vec![found],
+        }
+    }
+}
+
+/// Which entries a value has, by the release level that has introduced that. Ordinary values have the same entries in both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EntryFormat {
+    /// A value with an [`Excess`] has only an entry that says so. A string with an unpaired surrogate has no entry.
+    Fifth,
+    /// Long scalars are shortened, an unpaired surrogate is U+FFFD, and a key without a term has the entry of an [`Omission`].
+    Sixth,
+}
+
+/// Why a write of a field is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Excess {
     #[error("more than {0} bytes")]
@@ -178,50 +211,113 @@ impl Definition {
         key.starts_with(&self.prefix) && (!self.per_tag || tag_position(key).is_some())
     }
 
-    /// A field of a value or a patch that cannot be indexed. Other fields do not matter, because a merge may add them.
+    /// The keys with its prefix.
+    pub fn keys(&self) -> Range<KeyBound> {
+        let end = prefix_end(&self.prefix).map(Bytes::from);
+        KeyBound::Key(self.prefix.clone())..KeyBound::of(end.as_ref())
+    }
+
+    /// A field of a value or a patch that exceeds a limit. Other fields do not matter, because a merge may add them.
     pub fn excess(&self, value: &Json<'_>) -> Option<(&str, Excess)> {
-        let excess = |field| self.encode_field(field, value).err();
-        self.fields.iter().find_map(|field| Some((field.path.as_str(), excess(field)?)))
+        self.fields.iter().find_map(|field| {
+            let texts = field.texts(value.find(&field.path)?);
+            Some((field.path.as_str(), self.excess_in(&texts, EntryFormat::Sixth)?))
+        })
     }
 
-    /// The encoding of each scalar that a field has.
-    fn encode_field(&self, field: &Field, value: &Json<'_>) -> Result<Vec<Vec<u8>>, Excess> {
-        let Some(found) = value.find(&field.path) else { return Ok(Vec::new()) };
-        let texts = match field.each && found.starts_with(b"[") {
-            true => json::children(found).map(|(_, text)| text).take(EACH_MAX + 1).collect(),
-            false => vec![found],
-        };
+    fn excess_in(&self, texts: &[&[u8]], format: EntryFormat) -> Option<Excess> {
         if EACH_MAX < texts.len() {
-            return Err(Excess::Elements);
+            return Some(Excess::Elements);
         }
-        let encode = |scalar: Scalar<'_>| match self.field_bytes_max() {
-            max if max < scalar.len() => Err(Excess::Bytes(max)),
-            _ => scalar.encode(field.descending),
-        };
-        texts.into_iter().filter_map(json::scalar).map(encode).collect()
+        texts.iter().find_map(|text| json::scalar(text, format)?.excess(self.field_bytes_max()))
     }
 
-    /// The entries of a key with these concurrent values. A value that exceeds a limit gets an entry that says so.
-    pub fn entries(&self, key: &[u8], values: &[Json<'_>]) -> BTreeSet<Bytes> {
-        let (Some(scope), mut entries) = (self.scope_of(key), BTreeSet::new()) else {
-            return BTreeSet::new();
-        };
-        for value in values {
-            let (mut terms, mut is_oversized) = (vec![scope.clone()], false);
-            for field in &self.fields {
-                let Ok(scalars) = self.encode_field(field, value) else {
-                    is_oversized = true;
+    /// The encodings of the scalars that a field has, of which there is at least one.
+    fn encode_field(
+        &self,
+        field: &Field,
+        value: &Json<'_>,
+        format: EntryFormat,
+    ) -> Result<BTreeSet<Vec<u8>>, OmissionCause> {
+        let found = value.find(&field.path).ok_or(OmissionCause::Missing)?;
+        let texts = field.texts(found);
+        if format == EntryFormat::Fifth && self.excess_in(&texts, format).is_some() {
+            return Err(OmissionCause::TooLarge);
+        }
+        let scalars = texts.into_iter().filter_map(|text| json::scalar(text, format));
+        let encoded: BTreeSet<_> =
+            scalars.map(|scalar| scalar.encode(field.descending, self.field_bytes_max())).collect();
+        match (encoded.is_empty(), found.starts_with(b"[")) {
+            (false, _) => Ok(encoded),
+            (true, false) => Err(OmissionCause::Object),
+            (true, true) if field.each => Err(OmissionCause::NoElements),
+            (true, true) => Err(OmissionCause::Array),
+        }
+    }
+
+    /// The terms of one value of a key. A value that can match no query is never too large.
+    fn terms(
+        &self,
+        key: &[u8],
+        value: Option<&Json<'_>>,
+        format: EntryFormat,
+    ) -> Result<Vec<Vec<u8>>, Omission> {
+        let of_key = |cause| Omission { cause, field: 0 };
+        let mut terms = vec![self.scope_of(key).ok_or(of_key(OmissionCause::NoTag))?];
+        let value = value.ok_or(of_key(OmissionCause::NotJson))?;
+        let mut is_too_large = false;
+        for (position, field) in (0..).zip(&self.fields) {
+            let scalars = match self.encode_field(field, value, format) {
+                Ok(scalars) => scalars,
+                Err(OmissionCause::TooLarge) => {
+                    is_too_large = true;
                     continue;
-                };
+                }
+                Err(cause) => return Err(Omission { cause, field: position }),
+            };
+            let terms_bytes: usize = terms.iter().map(|term| term.len() + key.len()).sum();
+            let scalars_bytes: usize = scalars.iter().map(Vec::len).sum();
+            is_too_large |=
+                VALUE_ENTRIES_BYTES_MAX < terms_bytes * scalars.len() + scalars_bytes * terms.len();
+            if !is_too_large {
                 let longer = |term: &Vec<u8>| {
                     Vec::from_iter(scalars.iter().map(|scalar| [&term[..], scalar].concat()))
                 };
                 terms = terms.iter().flat_map(longer).collect();
             }
-            if is_oversized && !terms.is_empty() {
-                terms = vec![[&scope[..], &[term::OVERSIZED]].concat()];
+        }
+        if is_too_large {
+            let array = (0..).zip(&self.fields).find(|(_, field)| field.each);
+            let field = array.map_or(0, |(position, _)| position);
+            return Err(Omission { cause: OmissionCause::TooLarge, field });
+        }
+        Ok(terms)
+    }
+
+    /// The entries of a key with these concurrent values; `None` stands for a value that is not JSON. A value that is too large
+    /// gets an entry that fails the queries of its scope.
+    pub fn entries(
+        &self,
+        key: &[u8],
+        values: &[Option<Json<'_>>],
+        format: EntryFormat,
+    ) -> BTreeSet<Bytes> {
+        let mut entries = BTreeSet::new();
+        let mut omission = None;
+        for value in values.iter().filter(|_| key.starts_with(&self.prefix)) {
+            match self.terms(key, value.as_ref(), format) {
+                Ok(terms) => entries.extend(terms.iter().map(|term| entry_of(term, key))),
+                Err(found) => omission = omission.max(Some(found)),
             }
-            entries.extend(terms.iter().map(|term| entry_of(term, key)));
+        }
+        let Some(omission) = omission else { return entries };
+        let is_too_large = omission.cause == OmissionCause::TooLarge;
+        if format == EntryFormat::Sixth && (is_too_large || entries.is_empty()) {
+            entries.insert(entry_of(&omission.term(), key));
+        }
+        if is_too_large {
+            let scope = self.scope_of(key).unwrap_or_default();
+            entries.insert(entry_of(&[&scope[..], &[term::OVERSIZED]].concat(), key));
         }
         entries
     }
@@ -264,15 +360,92 @@ pub struct Indexes {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Build {
     pub definition: Definition,
-    /// The first key that has no entries yet; `None` once the index is built.
+    pub formats: BuildFormats,
+    /// The first key that the build has not passed; `None` once it has ended.
     pub next: Option<Bytes>,
     /// The number of keys that the build has passed, also in the shard's ancestors.
     pub keys: u64,
 }
 
+/// The [`EntryFormat`] of the keys that a build has passed. The other keys have no entries, except in a conversion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BuildFormats {
+    Fifth,
+    /// From the fifth format to the sixth, while the index answers queries.
+    Converting,
+    Sixth,
+}
+
+impl BuildFormats {
+    const fn target(self) -> EntryFormat {
+        match self {
+            Self::Fifth => EntryFormat::Fifth,
+            Self::Converting | Self::Sixth => EntryFormat::Sixth,
+        }
+    }
+}
+
+impl Codec for BuildFormats {
+    const BYTES_MIN: usize = 0;
+
+    fn encode(&self, writer: &mut Writer) {
+        Added((*self != Self::Fifth).then_some(*self == Self::Converting)).encode(writer);
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match Added::<bool>::decode(reader)?.0 {
+            None => Self::Fifth,
+            Some(true) => Self::Converting,
+            Some(false) => Self::Sixth,
+        })
+    }
+}
+
 impl Build {
-    pub fn covers(&self, key: &[u8]) -> bool {
-        self.next.as_deref().is_none_or(|next| key < next) && self.definition.covers(key)
+    fn new(definition: Definition, formats: BuildFormats) -> Self {
+        Self { next: Some(definition.prefix.clone()), definition, formats, keys: 0 }
+    }
+
+    /// Whether all keys have their entries.
+    pub fn is_ready(&self) -> bool {
+        self.next.is_none() || self.formats == BuildFormats::Converting
+    }
+
+    /// Whether [`IndexChange::Define`] begins a conversion at the release level with this code.
+    pub fn is_outdated(&self, code: u32) -> bool {
+        level::WHOLE_INDEXES <= code && self.formats == BuildFormats::Fifth && self.next.is_none()
+    }
+
+    fn has_passed(&self, key: &[u8]) -> bool {
+        self.next.as_deref().is_none_or(|next| key < next)
+    }
+
+    /// `None` if the key has no entries, whatever its value is.
+    fn format_of(&self, key: &[u8]) -> Option<EntryFormat> {
+        if !key.starts_with(&self.definition.prefix) {
+            None
+        } else if self.has_passed(key) {
+            Some(self.formats.target())
+        } else {
+            (self.formats == BuildFormats::Converting).then_some(EntryFormat::Fifth)
+        }
+    }
+
+    /// The end of the keys with entries in the sixth format, and the end of the keys with entries in any format.
+    fn ends(&self) -> [KeyBound; 2] {
+        let Range { start, end } = self.definition.keys();
+        let next = KeyBound::of(self.next.as_ref()).min(end.clone());
+        match self.formats {
+            BuildFormats::Fifth => [start, next],
+            BuildFormats::Converting => [next, end],
+            BuildFormats::Sixth => [next.clone(), next],
+        }
+    }
+
+    /// The entries that a replica has for a key with these values.
+    pub fn entries(&self, key: &[u8], values: &[Option<Json<'_>>]) -> BTreeSet<Bytes> {
+        let entries = |format| self.definition.entries(key, values, format);
+        self.format_of(key).map(entries).unwrap_or_default()
     }
 }
 
@@ -287,7 +460,7 @@ pub struct ChangeIndexes {
 /// Each is safe to repeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IndexChange {
-    /// Begins to build those that are new, and drops all others.
+    /// Begins to build those that are new, converts those that are outdated, and drops all others.
     Define(Rule, Vec<Definition>),
     Advance(BuildStep),
 }
@@ -307,15 +480,16 @@ impl ChangeIndexes {
         let next = match &self.change {
             &IndexChange::Define(rule, ref definitions) => {
                 let kept = present.filter(|indexes| indexes.rule == rule);
+                let code = state.level();
                 let build = |definition: &Definition| {
-                    let (id, next) = (definition.id(), Some(definition.prefix.clone()));
-                    let new = || Build { definition: definition.clone(), next, keys: 0 };
-                    (
-                        id,
-                        kept.as_ref()
-                            .and_then(|kept| kept.builds.get(&id).cloned())
-                            .unwrap_or_else(new),
-                    )
+                    let id = definition.id();
+                    let formats = match kept.as_ref().and_then(|kept| kept.builds.get(&id)) {
+                        Some(build) if build.is_outdated(code) => BuildFormats::Converting,
+                        Some(build) => return (id, build.clone()),
+                        None if level::WHOLE_INDEXES <= code => BuildFormats::Sixth,
+                        None => BuildFormats::Fifth,
+                    };
+                    (id, Build::new(definition.clone(), formats))
                 };
                 Indexes { rule, builds: definitions.iter().map(build).collect() }
             }
@@ -324,6 +498,9 @@ impl ChangeIndexes {
                 let is_there = |build: &&mut Build| build.next.as_ref() == Some(from);
                 let Some(build) = indexes.builds.get_mut(id).filter(is_there) else { return };
                 (build.next, build.keys) = (to.clone(), build.keys.saturating_add(*keys));
+                if build.next.is_none() && build.formats == BuildFormats::Converting {
+                    build.formats = BuildFormats::Sixth;
+                }
                 indexes
             }
         };
@@ -334,7 +511,7 @@ impl ChangeIndexes {
 fields!(Definition { prefix, per_tag, fields });
 fields!(Field { path, descending, each });
 fields!(Indexes { rule, builds });
-fields!(Build { definition, next, keys });
+fields!(Build { definition, formats, next, keys });
 fields!(ChangeIndexes { namespace, change });
 variants!(IndexChange { 0 = Define(rule, definitions), 1 = Advance(step) });
 fields!(BuildStep { id, from, to, keys });

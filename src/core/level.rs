@@ -150,8 +150,12 @@ pub const BACKUP_GRANTS: u32 = SIXTH;
 pub const BLIND_PUTS: u32 = SIXTH;
 /// The write of a maximum or minimum compares whole numbers by their value.
 pub const NUMERIC_EXTREMES: u32 = SIXTH;
+/// Indexes hold values beyond their limits, and note the keys that they leave out ([`crate::index::EntryFormat`]).
+pub const WHOLE_INDEXES: u32 = SIXTH;
 /// A region reverses a duplicated addition in place of an ended one ([`crate::command::Trail::stands_in`]).
 pub const STAND_INS: u32 = SIXTH;
+/// Under `lww`, a deletion with a context is logged even if the key has no value ([`crate::execute::seen`]).
+pub const LOGGED_DELETIONS: u32 = SIXTH;
 
 /// The code of the newest level that this version supports.
 pub const NEWEST: u32 = SIXTH;

@@ -115,17 +115,14 @@ impl MemoryState {
         let mut entries = BTreeSet::new();
         for (&namespace, indexes) in &self.indexes {
             let mut assembler = Assembler::new(indexes.rule);
-            let mut values = Vec::from_iter(
-                self.records_in(namespace).filter_map(|(key, record)| assembler.add(key, record)),
-            );
+            let live = self.records_in(namespace).filter(|(_, record)| !record.is_dead());
+            let mut values =
+                Vec::from_iter(live.filter_map(|(key, record)| assembler.add(key, record)));
             values.extend(assembler.finish());
             for (&id, build) in &indexes.builds {
-                let covered = values.iter().filter(|value| build.covers(&value.key));
-                entries.extend(
-                    covered
-                        .flat_map(|value| value.entries(&build.definition))
-                        .map(|entry| (namespace, id, entry)),
-                );
+                let derived =
+                    values.iter().flat_map(|value| build.entries(&value.key, &value.parse()));
+                entries.extend(derived.map(|entry| (namespace, id, entry)));
             }
         }
         entries

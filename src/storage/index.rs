@@ -1,4 +1,4 @@
-//! Plans the builds of secondary indexes, and checks and mends their entries.
+//! Plans the builds of secondary indexes, and counts, checks and mends their entries.
 //!
 //! Not here: their changes in a run (`apply/index.rs`), and queries (`read/index.rs`).
 
@@ -7,19 +7,24 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use tombolo_core::{
     NamespaceId, Record, ShardId,
-    index::{Assembler, Build, BuildStep, IndexChange, Indexes, Records, Value, each_value},
+    index::{
+        Assembler, BuildStep, Indexes, Omission, Records, RunKeys, StepLimits, Value, each_value,
+    },
     merkle::position_of,
 };
 
 use crate::{
     ShardStore, StorageError,
-    layout::{Keys, Kind},
+    layout::{self, Keys, Kind},
     pairs::Batch,
     shard::Shard,
 };
 
 /// Of each batch that mends an index.
 const MENDED_BYTES: usize = 1 << 20;
+/// Builds pass so many keys for each key that is added ahead of them. So under any load, they end before a third more keys
+/// have been added than there were.
+const DEBT_PER_KEY: u64 = 4;
 
 /// The current records of a namespace.
 pub(crate) struct StoredRecords<'a> {
@@ -71,41 +76,75 @@ impl ShardStore {
         self.inner.engine.table_bytes_in(&Keys::new(self.id()).entries(namespace, id, b"", None))
     }
 
-    /// The next step of the first index that is not built. It has at least one key, and ends when its keys or the bytes of its
-    /// values and entries reach a limit.
+    /// The keys that the builds of a namespace must pass to stay ahead of new keys. It is an estimate, and is not stored.
+    pub fn index_debt(&self, namespace: NamespaceId) -> u64 {
+        self.inner.index_debts.lock().get(&namespace).copied().unwrap_or(0)
+    }
+
+    /// See [`Indexes::next_steps`].
     ///
     /// # Errors
     /// If a record cannot be read.
-    pub fn next_index_step(
+    pub fn next_index_steps(
         &self,
         namespace: NamespaceId,
-        keys_max: u64,
-        bytes_max: usize,
-    ) -> Result<Option<IndexChange>, StorageError> {
-        let Some(indexes) = self.indexes(namespace) else { return Ok(None) };
-        let mut unfinished = indexes
-            .builds
-            .iter()
-            .filter_map(|(&id, build)| Some((id, &build.definition, build.next.clone()?)));
-        let Some((id, definition, from)) = unfinished.next() else { return Ok(None) };
-        let (mut keys, mut bytes, mut to) = (0, 0, None);
+        limits: StepLimits,
+    ) -> Result<Vec<BuildStep>, StorageError> {
+        let Some(indexes) = self.indexes(namespace) else { return Ok(Vec::new()) };
         let records =
             StoredRecords { shard: &self.inner, namespace, is_erased: false, is_long: false };
-        each_value(&records, indexes.rule, definition, (&from, None), |value| {
-            if keys > 0 && (keys_max <= keys || bytes_max <= bytes) {
-                to = Some(value.key);
-                return false;
+        indexes.next_steps(&records, limits, self.index_debt(namespace))
+    }
+
+    /// Counts the keys that an index leaves out, up to `keys_max` for each omission.
+    ///
+    /// # Errors
+    /// If an entry cannot be read.
+    pub fn count_omissions(
+        &self,
+        namespace: NamespaceId,
+        id: u64,
+        keys_max: u64,
+    ) -> Result<BTreeMap<Omission, u64>, StorageError> {
+        let mut keys = Keys::new(self.id());
+        let all = Omission::all_entries();
+        let pinned = self.inner.pairs.pin();
+        let mut pairs =
+            pinned.iterate(keys.entries(namespace, id, &all.start, Some(&all.end[..])), false);
+        let mut counts = BTreeMap::new();
+        pairs.seek_to_first();
+        while let Some(key) = pairs.key() {
+            let omission = layout::parse_entry(key)
+                .and_then(|(entry, _)| Omission::of_entry(entry))
+                .ok_or_else(|| StorageError::key(self.id(), "index"))?;
+            let count = counts.entry(omission).or_insert(0);
+            *count += 1;
+            if *count < keys_max {
+                pairs.advance();
+            } else {
+                pairs.seek(keys.entry(namespace, id, &omission.entries_end()));
             }
-            bytes +=
-                value.entries(definition).iter().chain(&value.texts).map(Bytes::len).sum::<usize>();
-            keys += 1;
-            true
-        })?;
-        Ok(Some(IndexChange::Advance(BuildStep { id, from, to, keys })))
+        }
+        pairs.check().map(|()| counts)
     }
 }
 
 impl Shard {
+    pub(crate) fn note_index_debt(
+        &self,
+        namespace: NamespaceId,
+        indexes: Option<&Indexes>,
+        run: RunKeys,
+    ) {
+        let mut debts = self.index_debts.lock();
+        if indexes.is_some_and(|all| all.builds.values().any(|build| build.next.is_some())) {
+            let debt = debts.entry(namespace).or_default();
+            *debt = debt.saturating_sub(run.passed) + DEBT_PER_KEY * run.added;
+        } else {
+            debts.remove(&namespace);
+        }
+    }
+
     /// Derives all entries again. Only while the shard has a finding, because it takes many batches.
     pub(crate) fn mend_indexes(&self) -> Result<(), StorageError> {
         let (all, mut keys, mut batch) =
@@ -114,9 +153,9 @@ impl Shard {
         let (mut bytes, mut written) = (0, Ok(()));
         for (&namespace, indexes) in &all {
             let records = StoredRecords { shard: self, namespace, is_erased: false, is_long: true };
-            for (&id, Build { definition, next, .. }) in &indexes.builds {
-                each_value(&records, indexes.rule, definition, (b"", next.as_deref()), |value| {
-                    for entry in value.entries(definition) {
+            for (&id, build) in &indexes.builds {
+                each_value(&records, indexes.rule, &build.definition.keys(), |value| {
+                    for entry in build.entries(&value.key, &value.parse()) {
                         bytes += entry.len();
                         batch.put(keys.entry(namespace, id, &entry), Bytes::new());
                     }
@@ -180,8 +219,8 @@ impl IndexAudit {
 
 fn sum_of(shard: ShardId, namespace: NamespaceId, indexes: &Indexes, value: &Value) -> u64 {
     let (parsed, mut keys, mut sum) = (value.parse(), Keys::new(shard), 0);
-    for (&id, build) in indexes.builds.iter().filter(|(_, build)| build.covers(&value.key)) {
-        for entry in build.definition.entries(&value.key, &parsed) {
+    for (&id, build) in &indexes.builds {
+        for entry in build.entries(&value.key, &parsed) {
             sum ^= position_of(keys.entry(namespace, id, &entry));
         }
     }

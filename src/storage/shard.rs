@@ -196,6 +196,8 @@ pub(crate) struct Shard {
     /// The progress of the last such copy.
     pub(crate) preparation: Mutex<Preparation>,
     pub(crate) tally: Mutex<Tally>,
+    /// See [`ShardStore::index_debt`].
+    pub(crate) index_debts: Mutex<BTreeMap<NamespaceId, u64>>,
     /// If the shard was opened empty: the members that the catalog's shard had recorded then.
     pub(crate) members_at_arrival: Option<Members>,
     /// See [`ShardStore::disk_bytes`].
@@ -297,6 +299,7 @@ impl Shard {
             copying: Mutex::default(),
             preparation: Mutex::default(),
             tally: Mutex::default(),
+            index_debts: Mutex::default(),
             members_at_arrival: None,
         };
         let inherited = shard.engine.db.inventory.lock().take_inherited(id);

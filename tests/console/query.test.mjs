@@ -96,8 +96,9 @@ test('an index that lacks keys says why, and gives its incomplete result on requ
   const demo = await sharedDemo();
   const notes = keys(demo, await demo.namespace('notes'));
   await notes.put('us', 'short', '{"title":"a"}');
-  await notes.put('us', 'long', JSON.stringify({ title: 'a'.repeat(5000) }));
-  await createIndex(demo, notes.namespace, 'by-title', '/title');
+  const long = 'long'.padEnd(3000, 'g');
+  await notes.put('us', long, JSON.stringify({ title: [...Array(3000).keys()] }));
+  await assert.rejects(async () => createIndex(demo, notes.namespace, 'by-title', '/title', '--each', '/title'), /too many elements/);
   const page = await open(t, `#/data/${notes.namespace}?index=by-title`);
   await shows(page.getByRole('alert'), /The query could miss keys\..*lacks the key long/s);
   await link(page, 'Show the incomplete result').click();
@@ -107,7 +108,7 @@ test('an index that lacks keys says why, and gives its incomplete result on requ
   await link(page, 'Show the incomplete result').waitFor();
 
   // A real build of so few keys ends at once.
-  await notes.delete('us', 'long');
+  await notes.delete('us', long);
   const building = { name: 'by-title', ready: false, builtShards: 1, shards: 2, passedKeys: '1500', keys: '2000' };
   await page.route('**/indexes', (route) => route.fulfill({ json: { indexes: [building] } }));
   await page.route('**/*:query?*', (route) => route.fulfill({ status: 503, json: { code: 'UNAVAILABLE', reason: 'INDEX_NOT_READY', message: 'still building' } }));

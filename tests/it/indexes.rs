@@ -10,8 +10,8 @@ use tombolo_client::{
 };
 use tombolo_core::{NamespaceId, ShardId, index};
 use tombolo_testing::{
-    Cluster, Pair, TestNode, US_AND_EU, assert_reason, create_user, grant, lose, lose_entry,
-    metric, put_all, small_log, wait_until, wait_until_equal, wait_until_trimmed,
+    Cluster, Pair, TestNode, US_AND_EU, assert_reason, at_level, create_user, grant, lose,
+    lose_entry, metric, put_all, small_log, wait_until, wait_until_equal, wait_until_trimmed,
     world::{World, held_by, held_by_all, marker},
 };
 
@@ -427,8 +427,13 @@ async fn a_tenant_can_query_only_its_tag() {
         create_user(&admin, "ada", vec![grant(Verb::Read, "default", "order/{ada}")]).await;
     let (_, clerk) =
         create_user(&admin, "clerk", vec![grant(Verb::Read, "default", "order/")]).await;
+    let (_, observer) = create_user(&admin, "observer", vec![grant(Verb::Observe, "", "")]).await;
     protect(&mut cluster).await;
 
+    let listed = connect(&cluster, "us", &observer).await.admin().list_indexes("default").await;
+    let untagged =
+        pb::LeftOutKeys { cause: pb::LeftOutCause::NoTag.into(), keys: 1, ..Default::default() };
+    assert_eq!(listed.unwrap()[1].left_out, [untagged]);
     let keys = connect(&cluster, "us", &ada).await.namespace("default");
     assert_eq!(keys_of(keys.query("newest").tag("order/{ada}")).await, [orders[1], orders[0]]);
     for query in [keys.query("newest").tag("order/{adam}"), keys.query("by-n").equal(1)] {
@@ -490,17 +495,39 @@ async fn restores_and_new_holders_build_the_index_and_no_term_stays_in_a_former_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_fields_are_refused_and_older_ones_fail_queries_until_they_are_gone() {
+async fn large_fields_are_refused_and_older_ones_are_found_unless_their_entries_are_too_large() {
     let (cluster, us, eu) = Cluster::start_pair(2).await;
     let (keys, large) = (eu.namespace("default"), json!({"n": "x".repeat(4097)}).to_string());
     us.namespace("default").put("old", &large).ack_regions(1).await.unwrap();
-    keys.put("small", r#"{"n":1}"#).await.unwrap();
+    keys.put("small", r#"{"n":1,"list":1}"#).await.unwrap();
     create(&cluster, "default", "by-n", on(&["/n"])).await;
-    let refusal = keys.query("by-n").equal(1).collect().await.unwrap_err();
+    keys.put("cut", r#"{"n":"Thanks \ud83d"}"#).await.unwrap();
+    assert_eq!(keys_of(keys.query("by-n")).await, ["small", "cut", "old"]);
+    assert_eq!(keys_of(keys.query("by-n").equal(&*"x".repeat(4097))).await, ["old"]);
+    keys.delete("cut").await.unwrap();
+
+    let huge = format!("huge{:03000}", 0);
+    for key in [&huge[..], "many"] {
+        keys.put(key.to_owned(), json!({"list": Vec::from_iter(0..3000)}).to_string())
+            .await
+            .unwrap();
+    }
+    us.admin().create_index("default", "by-list", on(&["*/list"])).await.unwrap();
+    wait_for_index(&eu, "default", "by-list").await;
+    let refusal = keys.query("by-list").equal(1).collect().await.unwrap_err();
     assert_reason(&refusal, "INDEX_INCOMPLETE");
-    assert!(refusal.to_string().contains("old"), "{refusal}");
-    let lenient = cluster.command("eu", "query by-n --allow-incomplete -o raw").await;
-    assert!(lenient.out == "small\n" && lenient.err.contains("keys may be missing"), "{lenient:?}");
+    assert!(refusal.to_string().contains("huge"), "{refusal}");
+    let lenient = cluster.command("eu", "query by-list --allow-incomplete -o raw").await;
+    assert!(
+        lenient.out == "many\nsmall\n" && lenient.err.contains("keys may be missing"),
+        "{lenient:?}"
+    );
+    wait_until_equal(&us, &eu, "default").await;
+    let created = cluster.command("us", "ctl index create by-list /list --each /list --wait");
+    created.await.fails(1, "1 key: `/list` has too many elements");
+    keys.delete(huge).await.unwrap();
+    assert_eq!(keys_of(keys.query("by-list").at_least(2999)).await, ["many"]);
+
     assert_reason(&keys.put("new", &large).await.unwrap_err(), "INDEX_VALUE_TOO_LARGE");
     assert_reason(
         &keys.commit().put("a", "1").put("b", "2").put("new", &large).await.unwrap_err(),
@@ -519,6 +546,34 @@ async fn large_fields_are_refused_and_older_ones_fail_queries_until_they_are_gon
     assert_reason(&commit(40).await.unwrap_err(), "INDEX_VALUE_TOO_LARGE");
     commit(2).await.unwrap();
     assert_eq!(keys_of(keys.query("by-each")).await, [long_key(0), long_key(1)]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_index_of_level_5_gains_the_odd_values_and_counts_the_others_after_the_upgrade() {
+    let cluster = Cluster::start_configured(&[("us", 1)], 2, |config| at_level(config, 5)).await;
+    let client = cluster.client("us").await;
+    let keys = client.namespace("default");
+    let long = json!({"n": "x".repeat(4097)}).to_string();
+    let values = [("cut", r#"{"n":"\ud83d"}"#), ("long", &long[..]), ("a", "{}"), ("b", "{}")];
+    put_all(&keys, values.map(|(key, text)| (key, text.to_owned()))).await;
+    client.admin().create_index("default", "by-n", on(&["/n"])).await.unwrap();
+    wait_for_index(&client, "default", "by-n").await;
+    assert_reason(&keys.query("by-n").collect().await.unwrap_err(), "INDEX_INCOMPLETE");
+    let status = async || client.admin().list_indexes("default").await.unwrap().remove(0);
+    assert!(!status().await.left_out_counted);
+
+    client.admin().finish_upgrade().await.unwrap();
+    wait_until("the index is converted", async || {
+        let status = status().await;
+        assert!(status.ready);
+        status.left_out_counted
+    })
+    .await;
+    assert_eq!(keys_of(keys.query("by-n")).await, ["long", "cut"]);
+    let cause = pb::LeftOutCause::Missing.into();
+    let missing = pb::LeftOutKeys { cause, field: Some("/n".to_owned()), keys: 2, at_least: false };
+    assert_eq!(status().await.left_out, [missing]);
     cluster.stop().await;
 }
 
@@ -548,6 +603,10 @@ async fn the_commands_manage_indexes_and_a_file_drops_one_only_with_consent() {
             .out
             .contains("/status, /total descending  order/  all keys  ready")
     );
+    let sparse = run("ctl index create sparse /status /other --wait").await;
+    assert!(sparse.err.contains("left out 3 keys: `/other` is missing"), "{sparse:?}");
+    assert!(run("ctl index list -o table").await.out.contains("3 keys: `/other` is missing"));
+    run("ctl index drop sparse").await.succeeds();
     run("query by-status --eq a --eq 1 --eq 2")
         .await
         .fails(2, "the index has only `/status`, `/total`");

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use tombolo_core::{
     Command, Record, Rule, execute,
     index::{
-        BuildStep, ChangeIndexes, Changed, Definition, Entry, EntryChange, Field, IndexChange,
-        Indexes, Records, each_value, update,
+        ChangeIndexes, Changed, Definition, Entry, EntryChange, Field, IndexChange, Indexes,
+        Records, StepLimits, update,
     },
 };
 
@@ -65,7 +65,7 @@ impl Stored {
         part
     }
 
-    fn next_change(&self, rule: Rule) -> Option<IndexChange> {
+    fn next_changes(&self, rule: Rule) -> Vec<IndexChange> {
         let index = |paths: &[&str]| {
             let field = |path: &&str| Field { path: (*path).to_owned(), ..Field::default() };
             Definition { fields: paths.iter().map(field).collect(), ..Definition::default() }
@@ -74,20 +74,15 @@ impl Stored {
         if rule == Rule::Json {
             wanted.extend([index(&["/a"]), index(&["/a/x", "/b"]), index(&["/a/y/z"])]);
         }
-        let builds = self.indexes.iter().flat_map(|it| &it.builds);
         if self.runs.is_multiple_of(RUNS_PER_DROP) {
             wanted.pop();
-        } else if builds.clone().count() == wanted.len() {
-            let (&id, build) = builds.clone().find(|(_, build)| build.next.is_some())?;
-            let (from, mut keys) = (build.next.clone()?, Vec::new());
-            let Ok(()) = each_value(self, rule, &build.definition, (&from, None), |value| {
-                keys.push(value.key);
-                keys.len() < 2
-            });
-            let step = BuildStep { id, from, to: keys.get(1).cloned(), keys: 1 };
-            return Some(IndexChange::Advance(step));
+        } else if let Some(indexes) = &self.indexes
+            && indexes.builds.len() == wanted.len()
+        {
+            let Ok(steps) = indexes.next_steps(self, StepLimits { keys: 1, bytes: usize::MAX }, 0);
+            return steps.into_iter().map(IndexChange::Advance).collect();
         }
-        Some(IndexChange::Define(rule, wanted))
+        vec![IndexChange::Define(rule, wanted)]
     }
 }
 
@@ -100,7 +95,7 @@ pub fn end_run(data: &mut Data, rule: Rule, keeps_old_entries: bool) -> Result<u
         return Ok(0);
     }
     data.stored.runs += 1;
-    if let Some(change) = data.stored.next_change(rule) {
+    for change in data.stored.next_changes(rule) {
         let change = ChangeIndexes { namespace: NAMESPACE, change };
         let Ok(_) = execute(data, &Command::ChangeIndexes(Box::new(change)));
     }
@@ -117,7 +112,7 @@ pub fn end_run(data: &mut Data, rule: Rule, keeps_old_entries: bool) -> Result<u
     let (indexes, mut entries, mut removed) =
         (memory.indexes.get(&NAMESPACE).cloned(), stored.entries.clone(), 0);
     let around = (stored.indexes.as_deref(), indexes.as_deref());
-    let Ok(()) = update(stored, changed, around, |id, change| match change {
+    let Ok(_) = update(stored, changed, around, |id, change| match change {
         EntryChange::Drop => entries.retain(|(other, _)| *other != id),
         EntryChange::Add(entry) => drop(entries.insert((id, entry))),
         EntryChange::Remove(_) if keeps_old_entries => {}

@@ -20,7 +20,7 @@ export type {
   WriteOptions,
 } from './options.js';
 export type { NamespacePolicy } from './policy.js';
-export type { Index, IndexStatus, IndexValue, QueryOptions } from './query.js';
+export type { Index, IndexStatus, IndexValue, LeftOutKeys, QueryOptions } from './query.js';
 export { Session } from './session.js';
 export { Transaction } from './transaction.js';
 export type { TransactionScanOptions } from './transaction-reads.js';

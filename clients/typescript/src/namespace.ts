@@ -11,7 +11,7 @@ import { Mirror, type MirrorOptions } from './mirror.js';
 import type { Query } from './nodes.js';
 import type { CommitOptions, Consistency, ExpiringWriteOptions, ReadOptions, ReplicationOptions } from './options.js';
 import { expectOptions, type ScanOptions, type TouchOptions, type WriteOptions } from './options.js';
-import { encodeIndexChange, encodeQuery, type Index, type IndexStatus, type QueryOptions } from './query.js';
+import { encodeIndexChange, encodeQuery, type Index, type IndexStatus, type LeftOutKeys, type QueryOptions } from './query.js';
 import { newRequestId, requestIdOf } from './request-id.js';
 import type { Session } from './session.js';
 import { type Attempt, type Store, transact, type Transaction } from './transaction.js';
@@ -274,10 +274,20 @@ export class Namespace {
   /** The secondary indexes in order of their names, and how far the region has built them. */
   async listIndexes(options: CallOptions = {}): Promise<IndexStatus[]> {
     expectOptions(options, 'index');
-    type Listed = Omit<IndexStatus, 'passedKeys' | 'keys' | 'bytes'> & Record<'passedKeys' | 'keys' | 'bytes', string>;
+    type WithTexts<T, Numbers extends keyof T> = Omit<T, Numbers> & Record<Numbers, string>;
+    // Release 0.6 does not count the keys that are left out.
+    type Counts = { leftOut?: WithTexts<LeftOutKeys, 'keys'>[]; leftOutCounted?: boolean };
+    type Listed = WithTexts<Omit<IndexStatus, keyof Counts>, 'passedKeys' | 'keys' | 'bytes'> & Counts;
     const call = { path: `/v1/namespaces/${this.name}/indexes`, purpose: { namespace: this.name, isKeyless: true } };
     const { indexes } = await this.#caller.call<{ indexes: Listed[] }>(call, options);
-    return indexes.map((it) => ({ ...it, passedKeys: Number(it.passedKeys), keys: Number(it.keys), bytes: Number(it.bytes) }));
+    return indexes.map(({ leftOut = [], leftOutCounted = false, ...status }) => ({
+      ...status,
+      passedKeys: Number(status.passedKeys),
+      keys: Number(status.keys),
+      bytes: Number(status.bytes),
+      leftOut: leftOut.map((counted) => ({ ...counted, keys: Number(counted.keys) })),
+      leftOutCounted,
+    }));
   }
 
   /** The changes of a range, each at least once. It starts when the loop does, and its first event is a checkpoint. */

@@ -47,6 +47,17 @@ export interface IndexStatus {
   passedKeys: number;
   keys: number;
   bytes: number;
+  leftOut: LeftOutKeys[];
+  /** Whether `leftOut` covers all shards, which needs release level 6. */
+  leftOutCounted: boolean;
+}
+
+/** Keys that are not in an index. With `atLeast`, a shard has stopped counting them. */
+export interface LeftOutKeys {
+  cause: 'no_tag' | 'not_json' | 'missing' | 'object' | 'array' | 'no_elements' | 'too_large';
+  field?: string;
+  keys: number;
+  atLeast: boolean;
 }
 
 function text(value: string, name: string): string {

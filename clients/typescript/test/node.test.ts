@@ -173,7 +173,7 @@ test('indexes are created, listed and dropped', async () => {
   await orders.dropIndex('other');
   await eventually(async () => (await orders.listIndexes()).every((it) => it.ready));
   const progress = { ready: true, builtShards: 2, shards: 2, passedKeys: 0, keys: 0, bytes: 0 };
-  assert.deepEqual(await orders.listIndexes(), [{ name: 'by_a', index, ...progress }]);
+  assert.deepEqual(await orders.listIndexes(), [{ name: 'by_a', index, ...progress, leftOut: [], leftOutCounted: true }]);
 });
 
 test('scans and pages continue from their tokens', async () => {

@@ -7,7 +7,7 @@ use std::{borrow::Cow, cell::RefCell, collections::BTreeMap};
 
 use smallvec::SmallVec;
 
-use super::Scalar;
+use super::{EntryFormat, Scalar};
 
 /// The name of a member, with its quotes and escapes, and its value. An element of an array has an empty name.
 type Child<'a> = (&'a [u8], &'a [u8]);
@@ -40,7 +40,9 @@ impl<'a> Json<'a> {
                     true => Cow::Owned(token.replace("~1", "/").replace("~0", "~")),
                     false => Cow::Borrowed(token),
                 };
-                all.iter().rfind(|(quoted, _)| unquote(quoted).as_deref() == Some(name.as_bytes()))
+                all.iter().rfind(|(quoted, _)| {
+                    unquote(quoted, EntryFormat::Fifth).as_deref() == Some(name.as_bytes())
+                })
             };
             child.map(|&(_, value)| value)
         })
@@ -59,11 +61,11 @@ pub(super) fn children(parent: &[u8]) -> impl Iterator<Item = Child<'_>> {
     })
 }
 
-/// `None` for an object, an array, and a string with an unpaired surrogate.
-pub(super) fn scalar(value: &[u8]) -> Option<Scalar<'_>> {
+/// `None` for an object, an array, and a string that the format lacks.
+pub(super) fn scalar(value: &[u8], format: EntryFormat) -> Option<Scalar<'_>> {
     Some(match value.first()? {
         b'{' | b'[' => return None,
-        b'"' => Scalar::Text(unquote(value)?),
+        b'"' => Scalar::Text(unquote(value, format)?),
         b'n' => Scalar::Null,
         &letter @ (b't' | b'f') => Scalar::Boolean(letter == b't'),
         _ => Scalar::Number(value),
@@ -151,8 +153,8 @@ fn split_escape(text: &[u8]) -> Option<(u16, &[u8])> {
     Some((byte.into(), rest))
 }
 
-/// The UTF-8 of a valid string; `None` if it has an unpaired surrogate.
-fn unquote(quoted: &[u8]) -> Option<Cow<'_, [u8]>> {
+/// The UTF-8 of a valid string. With an unpaired surrogate, that is `None` in the fifth format, and has U+FFFD in the sixth.
+fn unquote(quoted: &[u8], format: EntryFormat) -> Option<Cow<'_, [u8]>> {
     let mut rest = quoted.get(1..quoted.len().checked_sub(1)?)?;
     if !rest.contains(&b'\\') {
         return Some(Cow::Borrowed(rest));
@@ -167,7 +169,12 @@ fn unquote(quoted: &[u8]) -> Option<Cow<'_, [u8]>> {
             units.push(unit);
             rest = after;
         }
-        text.extend_from_slice(String::from_utf16(&std::mem::take(&mut units)).ok()?.as_bytes());
+        let unescaped = match format {
+            EntryFormat::Fifth => String::from_utf16(&units).ok()?,
+            EntryFormat::Sixth => String::from_utf16_lossy(&units),
+        };
+        text.extend_from_slice(unescaped.as_bytes());
+        units.clear();
     }
     text.extend_from_slice(rest);
     Some(Cow::Owned(text))

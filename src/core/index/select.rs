@@ -4,7 +4,7 @@ use std::ops::{Bound, Range};
 
 use bytes::Bytes;
 
-use super::{Definition, Field, Json, Scalar, entry_of, json::Number, shown, term};
+use super::{Definition, EntryFormat, Field, Json, Scalar, entry_of, json::Number, shown, term};
 use crate::{
     codec::{fields, variants},
     element::{lower_bound, prefix_end},
@@ -48,7 +48,7 @@ fields!(Part { id, scope, start, end });
 /// Why a shard's entries may lack keys that match.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Gap {
-    /// This key has a field that exceeds a limit.
+    /// This key's value is too large for the index.
     Oversized(Bytes),
     Building,
     /// Readers see records of a repair that are not stored yet, or the shard is being healed.
@@ -57,22 +57,27 @@ pub enum Gap {
 
 variants!(Gap { 0 = Oversized(key), 1 = Building, 2 = Repairing });
 
-/// The entries of the keys that exceed a limit.
+/// The entries of the keys whose values are too large.
 pub fn oversized_entries(scope: &[u8]) -> Range<Bytes> {
     let bound = |first: u8| Bytes::from(lower_bound(&[scope, &[first]].concat()));
     bound(term::OVERSIZED)..bound(term::OVERSIZED + 1)
 }
 
-fn encode(field: &Field, scalar: &Scalar<'_>) -> Result<Vec<u8>, String> {
+fn encode(field: &Field, scalar: &Scalar<'_>, bytes_max: usize) -> Result<Vec<u8>, String> {
     let path = shown(field.path.as_bytes());
     match scalar {
         Scalar::Number(text) if Number::split(text).is_none_or(|(_, rest)| !rest.is_empty()) => {
             Err(format!("`{}`, the value for `{path}`, is not a number of JSON", shown(text)))
         }
-        _ => scalar
-            .encode(field.descending)
-            .map_err(|excess| format!("the value for `{path}` has {excess}")),
+        _ => Ok(scalar.encode(field.descending, bytes_max)),
     }
+}
+
+/// An index has only the beginning of a long scalar, so it cannot compare that with a long bound.
+fn check_bound(field: &Field, bound: &Scalar<'_>, bytes_max: usize) -> Result<(), String> {
+    let path = shown(field.path.as_bytes());
+    let refusal = |excess| Err(format!("a bound or prefix for `{path}` cannot have {excess}"));
+    bound.excess(bytes_max).map_or(Ok(()), refusal)
 }
 
 /// The first bytes after all that begin with these, which are not all 0xff.
@@ -104,11 +109,12 @@ impl Definition {
                 return Err("a query has either bounds or a prefix".to_owned());
             }
             (Some(field), Some(prefix)) => {
+                check_bound(field, &Scalar::Text(prefix.into()), self.field_bytes_max())?;
                 let start = with(&term::encode_text_prefix(prefix, field.descending));
                 (start.clone(), after(&start))
             }
             (Some(field), None) if has_bounds => {
-                let Range { start, end } = between(field, filter)?;
+                let Range { start, end } = between(field, filter, self.field_bytes_max())?;
                 (with(&start), with(&end))
             }
             (Some(_), None) => (with(&[term::OVERSIZED + 1]), after(&base)),
@@ -147,18 +153,31 @@ impl Definition {
     fn term(&self, scope: &[u8], values: &[Scalar<'_>]) -> Result<Vec<u8>, String> {
         let mut term = scope.to_vec();
         for (field, value) in self.fields.iter().zip(values) {
-            term.extend(encode(field, value)?);
+            term.extend(encode(field, value, self.field_bytes_max())?);
         }
         Ok(term)
+    }
+
+    /// The first entry of these values among the `matching` ones. An entry that both formats have goes first, so that the
+    /// caller need not know how far each shard has converted the index.
+    pub fn first_match(
+        &self,
+        key: &[u8],
+        values: &[Option<Json<'_>>],
+        matching: &Range<Bytes>,
+    ) -> Option<Bytes> {
+        [EntryFormat::Fifth, EntryFormat::Sixth].into_iter().find_map(|format| {
+            self.entries(key, values, format).into_iter().find(|entry| matching.contains(entry))
+        })
     }
 }
 
 /// The encodings of a field that are within the bounds, of which there is at least one, and have their type.
-fn between(field: &Field, filter: &Filter<'_>) -> Result<Range<Vec<u8>>, String> {
-    let encode = |bound: &Bound<Scalar<'_>>| match bound {
-        Bound::Included(value) => encode(field, value).map(|bytes| Some((bytes, true))),
-        Bound::Excluded(value) => encode(field, value).map(|bytes| Some((bytes, false))),
-        Bound::Unbounded => Ok(None),
+fn between(field: &Field, filter: &Filter<'_>, bytes_max: usize) -> Result<Range<Vec<u8>>, String> {
+    let encode = |bound: &Bound<Scalar<'_>>| -> Result<Option<(Vec<u8>, bool)>, String> {
+        let (Bound::Included(value) | Bound::Excluded(value)) = bound else { return Ok(None) };
+        check_bound(field, value, bytes_max)?;
+        Ok(Some((encode(field, value, bytes_max)?, matches!(bound, Bound::Included(_)))))
     };
     let (mut first, mut last) = (encode(&filter.lower)?, encode(&filter.upper)?);
     if field.descending {
@@ -201,7 +220,6 @@ impl Selection {
         key: &[u8],
         values: impl Iterator<Item = &'a [u8]>,
     ) -> Option<Bytes> {
-        let values = Vec::from_iter(values.filter_map(Json::parse));
-        self.definition.entries(key, &values).into_iter().find(|entry| self.entries.contains(entry))
+        self.definition.first_match(key, &Vec::from_iter(values.map(Json::parse)), &self.entries)
     }
 }

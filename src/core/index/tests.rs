@@ -55,12 +55,23 @@ fn index(fields: &[&str]) -> Definition {
     Definition { fields: fields.iter().map(field).collect(), ..Definition::default() }
 }
 
+fn entries_in(format: EntryFormat, index: &Definition, key: &str, text: &str) -> BTreeSet<Bytes> {
+    index.entries(key.as_bytes(), &[Json::parse(text.as_bytes())], format)
+}
+
+/// Of an ordinary value, which has the same entries in both formats.
 fn entries(index: &Definition, key: &str, text: &str) -> BTreeSet<Bytes> {
-    Value { key: key.to_owned().into(), texts: vec![text.to_owned().into()] }.entries(index)
+    let fifth = entries_in(EntryFormat::Fifth, index, key, text);
+    assert_eq!(fifth, entries_in(EntryFormat::Sixth, index, key, text));
+    fifth
 }
 
 fn scalar(text: &str) -> Scalar<'_> {
-    json::scalar(text.as_bytes()).unwrap()
+    json::scalar(text.as_bytes(), EntryFormat::Sixth).unwrap()
+}
+
+fn hex(bytes: &Bytes) -> String {
+    String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")))
 }
 
 fn all() -> Filter<'static> {
@@ -166,7 +177,6 @@ fn a_prefix_selects_the_strings_that_begin_with_it() {
 
 #[test]
 fn the_entries_of_known_values_never_change() {
-    let hex = |bytes: &Bytes| String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
     let tagged = Definition { prefix: "o".into(), per_tag: true, ..index(&["/a", "-*/b"]) };
     assert_eq!(format!("{:016x}", tagged.id()), "4b7569cdfad63229");
     let cases = [
@@ -195,35 +205,125 @@ fn the_entries_of_known_values_never_change() {
 }
 
 #[test]
-fn some_values_have_no_entry() {
+fn the_sixth_format_never_changes() {
+    let long = format!(r#"["{}",{},1e{}]"#, "x".repeat(257), "7".repeat(257), "9".repeat(19));
+    let digest = |text: &str| {
+        let entries = entries_in(EntryFormat::Sixth, &index(&["*"]), "k", text);
+        blake3::hash(&Vec::from_iter(entries).concat()).to_hex()[..16].to_owned()
+    };
+    let only = |text| {
+        hex(&entries_in(EntryFormat::Sixth, &index(&["/a", "/b"]), "k", text).pop_first().unwrap())
+    };
+    assert_eq!(only(r#"{"a":1,"b":[]}"#), "00ff02050100016b0001");
+    assert_eq!(only(r#"{"a":"\ud83d","b":null}"#), "40efbfbd00ff011000016b0001");
+    for (formats, expected) in [
+        (BuildFormats::Fifth, "000000010000"),
+        (BuildFormats::Converting, "000000e501010000"),
+        (BuildFormats::Sixth, "000000e500010000"),
+    ] {
+        let build = Build::new(Definition::default(), formats);
+        let bytes = Writer::exact(|writer| build.encode(writer));
+        assert_eq!(hex(&bytes), expected);
+        assert_eq!(Build::decode(&mut Reader::new("build", bytes)).unwrap(), build);
+    }
+    assert_eq!(digest(&long), "DIGEST");
+}
+
+#[test]
+fn a_key_without_a_term_has_an_entry_that_says_why_and_that_no_query_selects() {
+    use OmissionCause::{Array, Missing, NoElements, NoTag, NotJson, Object};
     let deep = format!(r#"{{"b":{}{},"a":1}}"#, "[".repeat(1 << 20), "]".repeat(1 << 20));
     assert_eq!(entries(&index(&["/a"]), "k", &deep).len(), 1);
-    for text in [
+    let invalid = [
         "",
         "{",
         r#"{"a":1}x"#,
         r#"{"a":01}"#,
         r#"{"a":1,}"#,
-        r#"{"b":1}"#,
-        r#"{"a":{}}"#,
-        r#"{"a":[1]}"#,
-        r#"{"a":"\ud800"}"#,
-        "[1]",
         "\u{feff}{\"a\":1}",
         &deep[..1 << 20],
-    ] {
-        assert_eq!(entries(&index(&["/a"]), "k", text), BTreeSet::new(), "{text:.20}");
+    ];
+    let others = [
+        (index(&["/a"]), r#"{"b":1}"#, Missing, 0),
+        (index(&["/a"]), "[1]", Missing, 0),
+        (index(&["/00"]), "[1]", Missing, 0),
+        (index(&["/b", "/a"]), r#"{"a":{},"b":1}"#, Object, 1),
+        (index(&["/a"]), r#"{"a":[1]}"#, Array, 0),
+        (index(&["*/a"]), r#"{"a":[{}]}"#, NoElements, 0),
+        (Definition { per_tag: true, ..index(&[""]) }, "1", NoTag, 0),
+    ];
+    let selected = index(&["/a"]).select(&all()).unwrap().entries;
+    let invalid = invalid.map(|text| (index(&["/a"]), text, NotJson, 0));
+    for (index, text, cause, field) in invalid.into_iter().chain(others) {
+        assert_eq!(entries_in(EntryFormat::Fifth, &index, "{}k", text), BTreeSet::new());
+        let entries = Vec::from_iter(entries_in(EntryFormat::Sixth, &index, "{}k", text));
+        let [entry] = &entries[..] else { panic!("{text:.20}") };
+        let omission = Omission { cause, field };
+        assert_eq!(Omission::of_entry(entry), Some(omission), "{text:.20}");
+        assert!(Omission::all_entries().contains(entry) && *entry < omission.entries_end());
+        assert!(!selected.contains(entry) && !oversized_entries(&[]).contains(entry));
     }
-    assert_eq!(entries(&index(&["/00"]), "k", "[1]"), BTreeSet::new());
-    assert_eq!(entries(&Definition { per_tag: true, ..index(&[""]) }, "{}k", "1"), BTreeSet::new());
     assert_eq!(
         entries(&Definition { prefix: "a".into(), ..index(&[""]) }, "k", "1"),
         BTreeSet::new()
     );
+    let siblings = [None, Json::parse(b"1")];
+    assert_eq!(
+        index(&[""]).entries(b"k", &siblings, EntryFormat::Sixth),
+        entries(&index(&[""]), "k", "1")
+    );
 }
 
 #[test]
-fn a_value_beyond_a_limit_gets_an_entry_that_no_query_selects() {
+fn an_odd_scalar_equals_only_itself_and_has_its_place_among_ordinary_ones() {
+    let text = |end: &str| format!("\"{}{end}\"", "x".repeat(255));
+    let number = |end: &str| format!("0.{}{end}", "7".repeat(253));
+    let power = |digits: usize, last: u8| format!("1e{}{last}", "9".repeat(digits));
+    // Each with an ordinary scalar before it, another odd one, and an ordinary one after it.
+    let cases = [
+        [text("x"), text("xa"), text("xb"), text("y")],
+        [number("7"), number("77771"), number("77772"), number("8")],
+        ["1e400".to_owned(), power(16, 1), power(16, 2), r#""""#.to_owned()],
+        ["1e400".to_owned(), power(30, 1), power(30, 2), r#""""#.to_owned()],
+        [r#""a""#, r#""a\ud83d""#, r#""a\ud83db""#, r#""b""#].map(str::to_owned),
+    ];
+    for (case, path) in cases.iter().flat_map(|case| [(case, "*"), (case, "-*")]) {
+        let index = index(&[path]);
+        let entry =
+            |text: &String| entries_in(EntryFormat::Sixth, &index, "k", text).pop_first().unwrap();
+        let [before, odd, other, after] = case.each_ref().map(entry);
+        assert_eq!([before < odd, odd < after], [path == "*"; 2], "{case:?}");
+        let equal = index.select(&Filter { equal: vec![scalar(&case[1])], ..all() }).unwrap();
+        assert_eq!(equal.first_match(b"k", [case[1].as_bytes()].into_iter()), Some(odd));
+        assert!([before, other, after].iter().all(|entry| !equal.entries.contains(entry)));
+    }
+}
+
+#[test]
+fn a_key_matches_at_an_entry_that_both_formats_have() {
+    let index = index(&["*"]);
+    let text = r#"["a\ud83d","b"]"#;
+    let found = index.select(&all()).unwrap().first_match(b"k", [text.as_bytes()].into_iter());
+    assert_eq!(found, entries_in(EntryFormat::Fifth, &index, "k", text).pop_first());
+}
+
+#[test]
+fn a_long_array_is_too_large_only_if_its_entries_are() {
+    let array = format!("{:?}", Vec::from_iter(0..3000));
+    assert_eq!(entries_in(EntryFormat::Sixth, &index(&["*"]), "k", &array).len(), 3000);
+    let entries =
+        Vec::from_iter(entries_in(EntryFormat::Sixth, &index(&["*"]), &"k".repeat(3000), &array));
+    let [omitted, oversized] = &entries[..] else { panic!("{} entries", entries.len()) };
+    assert_eq!(Omission::of_entry(omitted).unwrap().cause, OmissionCause::TooLarge);
+    assert!(oversized_entries(&[]).contains(oversized));
+}
+
+#[test]
+fn in_the_fifth_format_a_value_beyond_a_limit_gets_an_entry_that_no_query_selects() {
+    let entries = |index: &Definition, key: &str, text: &str| {
+        entries_in(EntryFormat::Fifth, index, key, text)
+    };
+    assert_eq!(entries(&index(&[""]), "k", r#""\ud800""#), BTreeSet::new());
     let text = |bytes| format!("\"{}\"", "x".repeat(bytes));
     let array = |count| format!("{:?}", Vec::from_iter(0..count));
     let cases = [
@@ -304,6 +404,12 @@ fn bad_definitions_and_filters_are_refused_with_their_cause() {
             "either bounds or a prefix",
         ),
         (&plain, Filter { equal: vec![Scalar::Number(b"1,5")], ..all() }, "not a number"),
+        (&plain, Filter { text_prefix: Some(&[b'x'; 4097]), ..all() }, "more than 4096 bytes"),
+        (
+            &plain,
+            Filter { lower: Bound::Excluded(scalar("1e1000000000000000")), ..all() },
+            "exponent",
+        ),
         (&plain, Filter { tag: "{a}".into(), ..all() }, "spans all hash tags"),
         (&tagged, all(), "needs a tag"),
         (&tagged, Filter { tag: "o/{a}/".into(), ..all() }, "up to the end of its hash tag"),

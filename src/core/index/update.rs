@@ -2,11 +2,14 @@
 //!
 //! Nothing but the entries is stored: the former entries of a key are derived again from its former records.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use bytes::Bytes;
 
-use super::{Build, Definition, Indexes, Json};
+use super::{Build, Definition, EntryFormat, Indexes, Json};
 use crate::{
     document::Nodes,
     element::{self, prefix_end, user_key},
@@ -22,13 +25,14 @@ pub struct Value {
 }
 
 impl Value {
-    /// Without the texts that are not JSON.
-    pub fn parse(&self) -> Vec<Json<'_>> {
-        self.texts.iter().filter_map(|text| Json::parse(text)).collect()
+    /// `None` stands for a text that is not JSON.
+    pub fn parse(&self) -> Vec<Option<Json<'_>>> {
+        self.texts.iter().map(|text| Json::parse(text)).collect()
     }
 
+    /// In the newest format.
     pub fn entries(&self, definition: &Definition) -> BTreeSet<Bytes> {
-        definition.entries(&self.key, &self.parse())
+        definition.entries(&self.key, &self.parse(), EntryFormat::Sixth)
     }
 }
 
@@ -58,11 +62,11 @@ impl Assembler {
         finished
     }
 
-    /// Returns the last document.
+    /// Returns the last document. It has no text if all its records are hidden.
     pub fn finish(&mut self) -> Option<Value> {
-        self.document
-            .take()
-            .map(|(key, nodes)| Value { key, texts: vec![nodes.document().to_text()] })
+        let (key, nodes) = self.document.take()?;
+        let text = Some(nodes.document().to_text()).filter(|text| !text.is_empty());
+        Some(Value { key, texts: Vec::from_iter(text) })
     }
 }
 
@@ -86,22 +90,39 @@ pub trait Records {
     ) -> Result<(), Self::Error>;
 }
 
-/// Visits the values of the keys with an index's prefix in `from..to`, until `visit` returns false.
+/// A bound of a range of users' keys.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KeyBound {
+    Key(Bytes),
+    /// After all keys.
+    End,
+}
+
+impl KeyBound {
+    pub(super) fn of(key: Option<&Bytes>) -> Self {
+        key.cloned().map_or(Self::End, Self::Key)
+    }
+
+    pub(super) const fn key(&self) -> Option<&Bytes> {
+        match self {
+            Self::Key(key) => Some(key),
+            Self::End => None,
+        }
+    }
+}
+
+/// Visits the values of these keys, until `visit` returns false.
 ///
 /// # Errors
 /// If a record cannot be read.
 pub fn each_value<R: Records>(
     records: &R,
     rule: Rule,
-    definition: &Definition,
-    (from, to): (&[u8], Option<&[u8]>),
+    keys: &Range<KeyBound>,
     mut visit: impl FnMut(Value) -> bool,
 ) -> Result<(), R::Error> {
-    let (end, from) = (prefix_end(&definition.prefix), from.max(&definition.prefix));
-    let to = to.into_iter().chain(end.as_deref()).min();
-    if to.is_some_and(|to| to <= from) {
-        return Ok(());
-    }
+    let Some(from) = keys.start.key().filter(|_| !keys.is_empty()) else { return Ok(()) };
+    let to = keys.end.key().map(|key| &key[..]);
     let bound = |key: &[u8]| if rule.is_typed() { element::lower_bound(key) } else { key.to_vec() };
     let (mut assembler, mut goes_on) = (Assembler::new(rule), true);
     records.each(&bound(from), to.map(bound).as_deref(), &mut |key, record| {
@@ -129,6 +150,15 @@ pub enum EntryChange {
     Remove(Bytes),
 }
 
+/// What a run means for the builds that have not ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RunKeys {
+    /// The new keys that a build has yet to pass.
+    pub added: u64,
+    /// The stored keys that builds have passed.
+    pub passed: u64,
+}
+
 /// Finds the changes of entries that belong to a run. `stored` and `before` are the state before it, and `changed` is in the order
 /// of the keys.
 ///
@@ -139,56 +169,93 @@ pub fn update<'a, R: Records>(
     changed: impl Iterator<Item = Changed<'a>>,
     (before, after): (Option<&Indexes>, Option<&Indexes>),
     mut emit: impl FnMut(u64, EntryChange),
-) -> Result<(), R::Error> {
+) -> Result<RunKeys, R::Error> {
     // An index that is further back than before was dropped, and defined again.
-    let continued = |id: &u64| -> Option<&Build> {
+    let former = |id: &u64| -> Option<&Build> {
         let (before, after) =
             before.zip(after).filter(|(before, after)| before.rule == after.rule)?;
         let (old, new) = (before.builds.get(id)?, after.builds.get(id)?);
-        new.next
-            .as_ref()
-            .is_none_or(|next| old.next.as_ref().is_some_and(|old| old <= next))
-            .then_some(old)
+        let goes_on = !has_moved(old, new)
+            || old.ends().into_iter().zip(new.ends()).all(|(old, new)| old <= new);
+        goes_on.then_some(old)
     };
+    let ids = before.iter().flat_map(|before| before.builds.keys());
+    let formers = BTreeMap::from_iter(ids.filter_map(|id| Some((*id, former(id)?))));
+    let continued = |id: &u64| formers.get(id).copied();
     for id in
         before.iter().flat_map(|before| before.builds.keys()).filter(|id| continued(id).is_none())
     {
         emit(*id, EntryChange::Drop);
     }
-    let Some(&Indexes { rule, ref builds }) = after else { return Ok(()) };
+    let mut keys = RunKeys::default();
+    let Some(&Indexes { rule, ref builds }) = after else { return Ok(keys) };
+    let mut replace = |id: u64, key: &[u8], old: &[Option<Json<'_>>], new: BTreeSet<Bytes>| {
+        let old = continued(&id).map(|build| build.entries(key, old)).unwrap_or_default();
+        old.difference(&new).for_each(|entry| emit(id, EntryChange::Remove(entry.clone())));
+        new.difference(&old).for_each(|entry| emit(id, EntryChange::Add(entry.clone())));
+    };
     let mut by_key = BTreeMap::<Bytes, Vec<Changed<'_>>>::new();
     changed.for_each(|record| by_key.entry(user_key(rule, record.key)).or_default().push(record));
     for (key, changed) in &by_key {
-        let mut covering = builds.iter().filter(|(_, build)| build.covers(key)).peekable();
+        let is_new = changed.iter().all(|record| !record.had_value);
+        let is_ahead =
+            |build: &Build| !build.has_passed(key) && key.starts_with(&build.definition.prefix);
+        keys.added += u64::from(is_new && builds.values().any(is_ahead));
+        let mut covering =
+            builds.iter().filter(|(_, build)| build.format_of(key).is_some()).peekable();
         if covering.peek().is_none() {
             continue;
         }
         let [old, new] = values_around(stored, rule, key, changed)?;
         let (old, new) = (old.parse(), new.parse());
-        for (&id, Build { definition, .. }) in covering {
-            let had_entries = continued(&id).is_some_and(|build| build.covers(key));
-            let old = definition.entries(key, if had_entries { &old } else { &[] });
-            let new = definition.entries(key, &new);
-            old.difference(&new).for_each(|entry| emit(id, EntryChange::Remove(entry.clone())));
-            new.difference(&old).for_each(|entry| emit(id, EntryChange::Add(entry.clone())));
+        for (&id, build) in covering {
+            replace(id, key, &old, build.entries(key, &new));
         }
     }
-    for (&id, Build { definition, next, .. }) in builds {
-        let Some(from) = continued(&id).map_or(Some(&definition.prefix), |old| old.next.as_ref())
-        else {
-            continue;
-        };
-        each_value(stored, rule, definition, (from, next.as_deref()), |value| {
-            if !by_key.contains_key(&value.key) {
-                value
-                    .entries(definition)
-                    .into_iter()
-                    .for_each(|entry| emit(id, EntryChange::Add(entry)));
+    let moved = Vec::from_iter(
+        builds.iter().filter(|&(id, new)| continued(id).is_none_or(|old| has_moved(old, new))),
+    );
+    let passed = moved.iter().flat_map(|&(id, build)| {
+        let start = build.definition.keys().start;
+        let old = continued(id).map_or([start.clone(), start], Build::ends);
+        old.into_iter().zip(build.ends()).map(|(old, new)| old..new)
+    });
+    for range in joined(passed.collect()) {
+        each_value(stored, rule, &range, |value| {
+            keys.passed += 1;
+            if by_key.contains_key(&value.key) {
+                return true;
+            }
+            let parsed = value.parse();
+            for &(id, build) in &moved {
+                if continued(id).and_then(|old| old.format_of(&value.key))
+                    != build.format_of(&value.key)
+                {
+                    replace(*id, &value.key, &parsed, build.entries(&value.key, &parsed));
+                }
             }
             true
         })?;
     }
-    Ok(())
+    Ok(keys)
+}
+
+fn has_moved(old: &Build, new: &Build) -> bool {
+    old.formats != new.formats || old.next != new.next
+}
+
+/// Joins the ranges that overlap, so that each key is read once.
+fn joined(mut ranges: Vec<Range<KeyBound>>) -> Vec<Range<KeyBound>> {
+    ranges.retain(|range| !range.is_empty());
+    ranges.sort_by(|left, right| left.start.cmp(&right.start));
+    ranges.dedup_by(|next, kept| {
+        let overlaps = next.start <= kept.end;
+        if overlaps && kept.end < next.end {
+            kept.end = next.end.clone();
+        }
+        overlaps
+    });
+    ranges
 }
 
 /// The value of a key before and after some of its records have changed.

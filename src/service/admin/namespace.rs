@@ -344,8 +344,7 @@ impl NamespaceService for NamespaceApi {
         request: Request<pb::ListIndexesRequest>,
     ) -> Result<Response<pb::ListIndexesResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.gateway.refresh_catalog(call.deadline).await?;
-        let namespace = self.gateway.definition(&request.get_ref().name, call).await?;
+        let namespace = self.observed(&request.get_ref().name, call).await?;
         indexes::list(&self.gateway, &namespace, call).await.map(Response::new)
     }
 

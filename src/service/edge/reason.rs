@@ -322,7 +322,7 @@ reasons! {
         "The request needs a release level that the regions in metadata `regions` are not known to have."
         "Upgrade them, run `tombolo ctl upgrade finish` there, and check that their links work."
     IndexIncomplete "INDEX_INCOMPLETE" FailedPrecondition Never 0
-        "A value from before the index has a field that is too large for it, so the query could miss that key. The message names it."
+        "A value from before the index has an array that is too large for it or, below release level 6, any field beyond its limits. So the query could miss that key. The message names it."
         "Shorten or delete that value, or accept missing keys with `allow_incomplete`."
     CounterInsufficient "COUNTER_INSUFFICIENT" FailedPrecondition Never 0
         "The sum of the bounded counter, as this region sees it, is less than the subtraction."

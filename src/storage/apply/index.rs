@@ -37,19 +37,19 @@ impl Run<'_> {
                 });
             let (keys, batch, tally) = (&mut self.keys, &mut self.batch, &mut self.tally);
             let stored = StoredRecords { shard, namespace, is_erased, is_long: false };
-            update(&stored, changed, (before.as_deref(), after.as_deref()), |id, change| {
-                match change {
-                    EntryChange::Add(entry) => {
-                        batch.put(keys.entry(namespace, id, &entry), Bytes::new())
-                    }
-                    EntryChange::Remove(entry) => batch.delete(keys.entry(namespace, id, &entry)),
-                    EntryChange::Drop => {
-                        let range = keys.entries(namespace, id, b"", None);
-                        tally.count_removed(Area::Shard, shard.engine.table_bytes_in(&range));
-                        batch.delete_range(range);
-                    }
+            let around = (before.as_deref(), after.as_deref());
+            let counted = update(&stored, changed, around, |id, change| match change {
+                EntryChange::Add(entry) => {
+                    batch.put(keys.entry(namespace, id, &entry), Bytes::new())
+                }
+                EntryChange::Remove(entry) => batch.delete(keys.entry(namespace, id, &entry)),
+                EntryChange::Drop => {
+                    let range = keys.entries(namespace, id, b"", None);
+                    tally.count_removed(Area::Shard, shard.engine.table_bytes_in(&range));
+                    batch.delete_range(range);
                 }
             })?;
+            shard.note_index_debt(namespace, after.as_deref(), counted);
             if overlay.indexes.contains_key(&namespace) {
                 batch.set(keys.meta(Meta::Indexes(namespace)), after.as_deref().map(encode_meta));
             }

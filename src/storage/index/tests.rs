@@ -7,7 +7,11 @@ use tombolo_core::{
     command::{EraseDeleted, Write},
     document::{Document, Edit},
     execute,
-    index::{BuildStep, ChangeIndexes, Definition, Field, Gap, IndexChange, Part},
+    index::{
+        BuildFormats, BuildStep, ChangeIndexes, Definition, Field, Gap, IndexChange, Omission,
+        OmissionCause, Part, StepLimits,
+    },
+    level,
     testing::MemoryState,
     typed::{Action, Mutation},
 };
@@ -38,11 +42,29 @@ pub(crate) fn change(change: IndexChange) -> Command {
     Command::ChangeIndexes(Box::new(ChangeIndexes { namespace: LWW, change }))
 }
 
+const TWO_KEYS: StepLimits = StepLimits { keys: 2, bytes: usize::MAX };
+
+/// Returns the number of builds that have taken a step.
+fn take_steps(shard: &ShardStore) -> usize {
+    let steps = shard.next_index_steps(LWW, TWO_KEYS).unwrap();
+    let commands = Vec::from_iter(steps.into_iter().map(IndexChange::Advance).map(change));
+    if !commands.is_empty() {
+        run(shard, &commands);
+    }
+    commands.len()
+}
+
 /// Takes steps of two keys.
 pub(crate) fn build(shard: &ShardStore, steps: usize) {
-    for step in (0..steps).map_while(|_| shard.next_index_step(LWW, 2, usize::MAX).unwrap()) {
-        run(shard, &[change(step)]);
+    for _ in 0..steps {
+        take_steps(shard);
     }
+}
+
+fn define_at(shard: &ShardStore, level: u32, definitions: Vec<Definition>) {
+    let define = change(IndexChange::Define(Rule::Lww, definitions));
+    let index = shard.applied().map_or(0, |applied| applied.index) + 1;
+    shard.apply(&[entry_at(level, index, &[define])]).unwrap();
 }
 
 fn command(
@@ -114,16 +136,19 @@ proptest! {
     fn the_entries_match_the_records_however_commands_are_grouped_into_runs(
         rule in prop::sample::select(&[Rule::Lww, Rule::Siblings, Rule::Json][..]),
         runs in prop::collection::vec(prop::collection::vec((0u8..18, 0u8..5, 0..VALUES.len()), 1..7), 1..14),
+        upgraded_at in 0..40u64,
     ) {
         let ((_dir, _store, shard), mut model, mut index) = (fresh(), empty(), 0);
         for steps in runs {
             let entries = Vec::from_iter(steps.into_iter().map(|step| {
                 index += 1;
                 let command = command(&model, rule, index, step);
+                model.level = if index < upgraded_at { level::FIFTH } else { level::NEWEST };
                 let Ok(_) = execute(&mut model, &command);
-                entry(index, &[command])
+                entry_at(model.level, index, &[command])
             }));
             shard.try_apply(&entries).unwrap().unwrap_or_else(|| shard.apply(&entries).unwrap());
+            model.level = level::NEWEST;
             prop_assert_eq!(&dump(&shard), &model);
         }
         scrub(&shard).unwrap();
@@ -214,10 +239,70 @@ fn a_pin_says_why_an_index_may_lack_keys() {
     );
     build(&shard, 1);
     assert_eq!(gap(&shard, LWW), None);
-    run_write(&shard, write(2, vec![put("k1", format!(r#"{{"a":"{}"}}"#, "x".repeat(257)))]));
-    assert_eq!(gap(&shard, LWW), Some(Gap::Oversized("k1".into())));
-    run_write(&shard, write(3, vec![delete("k1")]));
+    let key = "k".repeat(3000);
+    let large = format!(r#"{{"a":{:?}}}"#, Vec::from_iter(0..3000));
+    run_write(&shard, write(2, vec![put(&key, large)]));
+    assert_eq!(gap(&shard, LWW), Some(Gap::Oversized(key.clone().into())));
+    run_write(&shard, write(3, vec![delete(&key)]));
     assert_eq!(gap(&shard, LWW), None);
+}
+
+#[test]
+fn a_build_ends_although_more_keys_arrive_ahead_of_it_than_a_step_has() {
+    let (_dir, _store, shard) = fresh();
+    let put_keys = |wall: u64, count: u64| {
+        let keys = (0..count).map(|number| format!("event/{wall:03}/{number:03}"));
+        run_write(&shard, write(wall, keys.map(|key| put(&key, VALUES[0])).collect()));
+    };
+    put_keys(1, 90);
+    run_write(&shard, write(2, vec![put("last", VALUES[0])]));
+    define_at(&shard, level::NEWEST, vec![on("/a")]);
+    for wall in 3..7 {
+        put_keys(wall, 10);
+        take_steps(&shard);
+    }
+    assert_eq!((gap(&shard, LWW), shard.index_debt(LWW)), (None, 0));
+    assert_eq!(dump(&shard).index_entries().len(), 131);
+}
+
+#[test]
+fn a_later_build_catches_up_and_then_shares_the_steps() {
+    let (_dir, _store, shard) = fresh();
+    fill(&shard);
+    build(&shard, 1);
+    let narrow = Definition { prefix: "k3".into(), ..on("/a") };
+    define_at(&shard, level::NEWEST, vec![on("/a"), on("/b"), narrow]);
+    // They pass k0 and k1, then k2, then k3 and k4.
+    assert_eq!([(); 4].map(|()| take_steps(&shard)), [1, 2, 3, 0]);
+    assert_eq!(dump(&shard).index_entries().len(), 11);
+}
+
+#[test]
+fn an_index_of_level_5_is_converted_while_it_answers() {
+    let (_dir, _store, shard) = fresh();
+    let long = format!(r#"{{"a":"{}"}}"#, "x".repeat(257));
+    let values = [&long[..], "{}", r#"{"a":"\ud83d"}"#, "{}", "{}", "{"];
+    let puts = (0..).zip(values).map(|(number, text)| put(&format!("k{number}"), text.to_owned()));
+    run_write(&shard, write(1, puts.collect()));
+    define_at(&shard, level::FIFTH, vec![on("/a")]);
+    build(&shard, 3);
+    assert_eq!(gap(&shard, LWW), Some(Gap::Oversized("k0".into())));
+    assert_eq!(count_pairs(&shard, Kind::Index), 1);
+
+    let id = on("/a").id();
+    define_at(&shard, level::SIXTH, vec![on("/a")]);
+    for formats in [BuildFormats::Converting, BuildFormats::Converting, BuildFormats::Sixth] {
+        take_steps(&shard);
+        assert_eq!(
+            (dump(&shard).indexes[&LWW].builds[&id].formats, gap(&shard, LWW)),
+            (formats, None)
+        );
+    }
+    let counted = |keys_max| Vec::from_iter(shard.count_omissions(LWW, id, keys_max).unwrap());
+    let of = |cause, keys: u64| (Omission { cause, field: 0 }, keys);
+    assert_eq!(counted(9), [of(OmissionCause::NotJson, 1), of(OmissionCause::Missing, 3)]);
+    assert_eq!(counted(1), [of(OmissionCause::NotJson, 1), of(OmissionCause::Missing, 1)]);
+    assert_eq!(count_pairs(&shard, Kind::Index), 6);
 }
 
 #[test]

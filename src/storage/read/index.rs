@@ -59,9 +59,7 @@ impl Places {
             .filter_map(|(at, record)| assembler.add(&at.slice(entry.key_start..), record))
             .last();
         let Some(value) = plain.or_else(|| assembler.finish()) else { return false };
-        let first = |json| {
-            self.definition.entries(key, &[json]).into_iter().find(|it| self.matching.contains(it))
-        };
+        let first = |json| self.definition.first_match(key, &[json], &self.matching);
         let places =
             Vec::from_iter(value.parse().into_iter().filter_map(first).map(|it| position_of(&it)));
         let is_place = places.contains(&position_of(position));
@@ -100,7 +98,7 @@ impl ShardStore {
                 })
             },
         );
-        let gap = if build.is_none_or(|build| build.next.is_some()) {
+        let gap = if build.is_none_or(|build| !build.is_ready()) {
             Some(Gap::Building)
         } else if records.basis.is_some() || was_damaged || self.has_finding() {
             Some(Gap::Repairing)

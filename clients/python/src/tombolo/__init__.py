@@ -12,7 +12,7 @@ from ._admin import ClusterInfo, NamespaceInfo, Rule, SplitStatus
 from ._batch import Batch, Operations
 from ._config import TLS
 from ._events import Change, Checkpoint, ConcurrentWrites, Element, Event, Previous, Reset, SnapshotDone, SnapshotEntry
-from ._index import Index, IndexField, IndexStatus, IndexValue, QueryOptions, QueryPage
+from ._index import Index, IndexField, IndexStatus, IndexValue, LeftOutKeys, QueryOptions, QueryPage
 from ._ledger import Conflict, ConflictDetail, ConflictStats, History, HistoryWrite, Review, Stamp
 from ._policy import (
     Attachment,
@@ -130,6 +130,7 @@ __all__ = [
     "InvalidArgumentError",
     "InvalidDocumentError",
     "InvalidTtlError",
+    "LeftOutKeys",
     "Listing",
     "Lock",
     "LockHeldError",

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from . import _encode as encode
+from ._decode import name_of
 from ._proto import kv_pb2, namespace_pb2, policy_pb2
 from ._types import Data, Entry, ReadOptions
 from .errors import InvalidArgumentError
@@ -72,6 +73,16 @@ class Index:
 
 
 @dataclass(frozen=True, slots=True)
+class LeftOutKeys:
+    """Keys that are not in an index. With `at_least`, a shard has stopped counting them."""
+
+    cause: Literal["no_tag", "not_json", "missing", "object", "array", "no_elements", "too_large"]
+    field: str | None
+    keys: int
+    at_least: bool
+
+
+@dataclass(frozen=True, slots=True)
 class IndexStatus:
     """How far one region has built an index. The numbers of keys and bytes are estimates."""
 
@@ -83,6 +94,9 @@ class IndexStatus:
     passed_keys: int
     keys: int
     bytes: int
+    left_out: tuple[LeftOutKeys, ...] = ()
+    left_out_counted: bool = False
+    """Whether `left_out` covers all shards, which needs release level 6."""
 
 
 def _value(given: object) -> kv_pb2.IndexValue:
@@ -143,6 +157,11 @@ def index_of(message: policy_pb2.Index) -> Index:
     )
 
 
+def _left_out(message: namespace_pb2.LeftOutKeys) -> LeftOutKeys:
+    field = message.field if message.HasField("field") else None
+    return LeftOutKeys(name_of(namespace_pb2.LeftOutCause, message.cause), field, message.keys, message.at_least)
+
+
 def index_status(it: namespace_pb2.IndexStatus) -> IndexStatus:
     progress = it.ready, it.built_shards, it.shards, it.passed_keys, it.keys, it.bytes
-    return IndexStatus(it.name, index_of(it.index), *progress)
+    return IndexStatus(it.name, index_of(it.index), *progress, tuple(map(_left_out, it.left_out)), it.left_out_counted)

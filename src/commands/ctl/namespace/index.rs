@@ -46,7 +46,7 @@ Examples:
         #[command(flatten)]
         change: Change,
     },
-    /// Lists the indexes of a namespace, and how far the contacted region has built them
+    /// Lists the indexes of a namespace, how far the contacted region has built them, and how many keys they leave out
     #[command(after_long_help = "\
 Example:
   tombolo ctl index list -n shop")]
@@ -155,12 +155,43 @@ pub(crate) async fn index(command: &IndexCommand, io: &mut Io) -> Result<Exit, F
     .await?;
     if change.wait && wanted.is_some() {
         let indexes = built(admin, namespace, connection, |index| index.name == *name, io).await?;
-        if !indexes.iter().any(|index| index.name == *name) {
+        let Some(index) = indexes.iter().find(|index| index.name == *name) else {
             return Err(Failure::Absent(format!("index `{name}` was dropped before it was ready")));
+        };
+        let is_too_large = |keys: &&v1::LeftOutKeys| keys.cause() == v1::LeftOutCause::TooLarge;
+        if let Some(keys) = index.left_out.iter().find(is_too_large) {
+            return Err(Failure::Other(format!(
+                "index `{name}` is built, but incomplete ({}); its queries fail, and name a key that you must shorten or delete",
+                describe(keys)
+            )));
         }
         writeln!(io.err, "index `{name}` is ready")?;
+        for keys in &index.left_out {
+            writeln!(io.err, "  left out {}", describe(keys))?;
+        }
     }
     Ok(Exit::Ok)
+}
+
+/// Such as "7 keys: `/labels` is an array, which needs --each".
+fn describe(left_out: &v1::LeftOutKeys) -> String {
+    let field = match left_out.field() {
+        "" => "the value".to_owned(),
+        path => format!("`{}`", printable(path)),
+    };
+    let cause = match left_out.cause() {
+        v1::LeftOutCause::NoTag => "the key has no hash tag".to_owned(),
+        v1::LeftOutCause::NotJson => "the value is not JSON".to_owned(),
+        v1::LeftOutCause::Missing => format!("{field} is missing"),
+        v1::LeftOutCause::Object => format!("{field} is an object"),
+        v1::LeftOutCause::Array => format!("{field} is an array, which needs --each"),
+        v1::LeftOutCause::NoElements => format!("{field} has no element that can be indexed"),
+        v1::LeftOutCause::TooLarge => format!("{field} has too many elements"),
+        v1::LeftOutCause::Unspecified => "this version does not know the cause".to_owned(),
+    };
+    let bound = if left_out.at_least { "at least " } else { "" };
+    let noun = if left_out.keys == 1 { "key" } else { "keys" };
+    format!("{bound}{} {noun}: {cause}", left_out.keys)
 }
 
 /// Returns all indexes as soon as the awaited ones are ready.
@@ -235,11 +266,16 @@ fn print(indexes: &[v1::IndexStatus], connection: &Connection, io: &mut Io) -> R
         );
         let (prefix, size) =
             (connection.key_encoding.show(&index.prefix), DecimalBytes(status.bytes).to_string());
-        [status.name.clone(), fields.join(", "), prefix, scope.to_owned(), state, size]
+        let left_out = match (status.left_out_counted, status.left_out.is_empty()) {
+            (false, _) => "not counted".to_owned(),
+            (true, true) => "none".to_owned(),
+            (true, false) => Vec::from_iter(status.left_out.iter().map(describe)).join("; "),
+        };
+        [status.name.clone(), fields.join(", "), prefix, scope.to_owned(), state, size, left_out]
     };
     Ok(table(
         &mut io.out,
-        ["NAME", "FIELDS", "PREFIX", "SORTS", "STATE", "SIZE"],
+        ["NAME", "FIELDS", "PREFIX", "SORTS", "STATE", "SIZE", "LEFT OUT"],
         indexes.iter().map(row),
     )?)
 }

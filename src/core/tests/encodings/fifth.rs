@@ -3,7 +3,9 @@
 use tombolo_core::{
     command::EraseRecords,
     erasure::ErasureMarks,
-    index::{Build, BuildStep, ChangeIndexes, Definition, Field, IndexChange, Indexes},
+    index::{
+        Build, BuildFormats, BuildStep, ChangeIndexes, Definition, Field, IndexChange, Indexes,
+    },
     stamp::{Purpose, Stamp},
 };
 
@@ -31,7 +33,12 @@ pub(super) fn samples() -> [Sample; 6] {
     let fields = vec![Field { path: "/a".to_owned(), descending: true, each: false }];
     let definition = Definition { prefix: data("p"), per_tag: true, fields };
     let step = BuildStep { id: definition.id(), from: data("p"), to: Some(data("q")), keys: 300 };
-    let build = Build { definition: definition.clone(), next: step.to.clone(), keys: 300 };
+    let build = Build {
+        definition: definition.clone(),
+        formats: BuildFormats::Fifth,
+        next: step.to.clone(),
+        keys: 300,
+    };
     let indexes = Indexes { rule, builds: [(step.id, build)].into() };
     let of_indexes = |change| Command::ChangeIndexes(Box::new(ChangeIndexes { namespace, change }));
     [

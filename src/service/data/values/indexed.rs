@@ -1,9 +1,9 @@
-//! Refuses values that a secondary index could not hold. Replication and repairs do not pass through here.
+//! Refuses values beyond the limits of a secondary index. Replication and repairs do not pass through here.
 
 use bytes::Bytes;
 use tombolo_core::{
     command::Write,
-    index::{Definitions, Json},
+    index::{Definitions, EntryFormat, Json},
     typed::Action,
 };
 use tombolo_edge::{reason::Reason, status::quoted};
@@ -44,9 +44,11 @@ pub(super) fn check_value(
     key: &Bytes,
     text: &[u8],
 ) -> Result<usize, Status> {
-    let (Some(value), mut bytes) = (Json::parse(text), 0) else { return Ok(0) };
+    let values = [Json::parse(text)];
+    let [Some(value)] = &values else { return Ok(0) };
+    let mut bytes = 0;
     for (name, index) in indexes.iter().filter(|(_, index)| index.covers(key)) {
-        if let Some((pointer, excess)) = index.excess(&value) {
+        if let Some((pointer, excess)) = index.excess(value) {
             let text = format!(
                 "the field `{pointer}` of key {} has {excess}, which is too much for index `{name}`",
                 quoted(key)
@@ -56,7 +58,7 @@ pub(super) fn check_value(
         }
         if index.has_array() {
             bytes += index
-                .entries(key, std::slice::from_ref(&value))
+                .entries(key, &values, EntryFormat::Sixth)
                 .iter()
                 .map(Bytes::len)
                 .sum::<usize>();
