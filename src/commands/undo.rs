@@ -22,7 +22,7 @@ use crate::connection::{Connection, DEFAULT_NAMESPACE};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{json, show_value, table, text_or_base64};
-use crate::since::parse_since;
+use crate::since::parse_moment;
 
 /// Long enough for a leader change.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,6 +39,7 @@ Examples:
   tombolo undo /mnt/backups -n carts --since 2026-12-24T14:05:00Z --user nightly-job
   tombolo undo /mnt/backups -n carts --since 20m --until 15m --prefix cart- --origin eu
   tombolo undo /mnt/backups --apply 5f3a9c0e12b47d68
+  tombolo undo /mnt/backups --apply 5f3a9c0e12b47d68 --without ship
   tombolo undo /mnt/backups --cancel 5f3a9c0e12b47d68")]
 #[command(group = clap::ArgGroup::new("step").required(true))]
 pub struct Undo {
@@ -46,10 +47,10 @@ pub struct Undo {
     #[arg(value_name = "PLACE")]
     pub place: String,
     /// Select the writes from this time on, or from this duration ago
-    #[arg(long, value_name = "TIME", value_parser = parse_since, group = "step")]
+    #[arg(long, value_name = "TIME", value_parser = parse_moment, group = "step")]
     pub since: Option<SystemTime>,
     /// Select no later writes [default: now]
-    #[arg(long, value_name = "TIME", value_parser = parse_since, conflicts_with_all = ["apply", "cancel"])]
+    #[arg(long, value_name = "TIME", value_parser = parse_moment, conflicts_with_all = ["apply", "cancel"])]
     pub until: Option<SystemTime>,
     /// Select only keys with this prefix
     #[arg(long, conflicts_with_all = ["apply", "cancel"])]
@@ -78,6 +79,9 @@ pub struct Undo {
     /// How long to wait each time for the other regions
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = tombolo_text::parse_duration)]
     pub wait: Duration,
+    /// Do not wait for these regions; good writes of theirs may stay hidden until you repeat the command without this option
+    #[arg(long, value_name = "REGIONS", value_delimiter = ',', conflicts_with = "since")]
+    pub without: Vec<String>,
     /// The private key of encrypted backups, in a file of age-keygen
     #[arg(long, value_name = "FILE")]
     pub identity: Option<PathBuf>,
@@ -97,11 +101,13 @@ pub(crate) async fn undo(args: &Undo, io: &mut Io) -> Result<Exit, Failure> {
     let archive = Archive::open(&target).await?;
     // Without patience, the undo would not wait for the other regions at all.
     let patience = args.wait.max(Duration::from_millis(1));
+    let without = args.absent_regions(&client).await?;
     let undo = undo::Undo {
         client: &client,
         archive: &archive,
         identities: identities.as_ref(),
         patience,
+        without: &without,
     };
     let step = args
         .apply
@@ -118,7 +124,7 @@ pub(crate) async fn undo(args: &Undo, io: &mut Io) -> Result<Exit, Failure> {
     let Outcome { namespace, written, left } = Box::pin(undo.run(id, state)).await?;
     match args.connection.format(io) {
         format if format.is_json() => {
-            let result = json!({"plan": format!("{id:016x}"), "namespace": namespace, "written": written, "left": args.left_json(&left)});
+            let result = json!({"plan": format!("{id:016x}"), "namespace": namespace, "written": written, "left": args.left_json(&left), "without": args.without});
             json(&mut io.out, format, &result)?;
         }
         _ => args.print_left(&left, usize::MAX, io)?,
@@ -128,11 +134,18 @@ pub(crate) async fn undo(args: &Undo, io: &mut Io) -> Result<Exit, Failure> {
         if state == PlanState::Applied { "applied" } else { "cancelled" },
         counted(written, "write"),
     );
-    writeln!(
-        io.err,
-        "plan {id:016x} is {done} in all regions, with {written} to `{}`",
-        printable(&namespace)
-    )?;
+    let namespace = printable(&namespace);
+    match args.without.join(", ") {
+        absent if absent.is_empty() => writeln!(
+            io.err,
+            "plan {id:016x} is {done} in all regions, with {written} to `{namespace}`"
+        )?,
+        absent => writeln!(
+            io.err,
+            "plan {id:016x} is {done} in all regions except {absent}, with {written} to `{namespace}`; when \
+             they are back, finish it by repeating the command without --without"
+        )?,
+    }
     match left.iter().flat_map(|left| &left.keys).collect::<std::collections::BTreeSet<_>>().len() {
         0 => Ok(Exit::Ok),
         count => Err(Failure::Other(format!(
@@ -143,6 +156,21 @@ pub(crate) async fn undo(args: &Undo, io: &mut Io) -> Result<Exit, Failure> {
 }
 
 impl Undo {
+    /// The numbers of the regions in `--without`.
+    async fn absent_regions(&self, client: &Client) -> Result<Vec<u32>, Failure> {
+        let mut numbers = Vec::new();
+        for name in &self.without {
+            let region = client.admin().get_region(name).await?;
+            if region.local {
+                return Err(Failure::Usage(format!(
+                    "--without needs other regions, but the command is connected to `{name}`"
+                )));
+            }
+            numbers.push(region.number);
+        }
+        Ok(numbers)
+    }
+
     async fn filter(&self, client: &Client) -> Result<Filter, Failure> {
         let (since, until, mut origins) =
             (self.since.map_or(0, millis), self.until.map(millis), Vec::new());

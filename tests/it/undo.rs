@@ -320,6 +320,37 @@ async fn an_undo_succeeds_only_when_the_good_writes_behind_a_stopped_link_are_vi
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_undo_without_an_absent_region_repairs_the_others_and_its_repetition_shows_the_writes_of_that_region()
+ {
+    let world = World::start_with(&US_AND_EU, |_| {}).await;
+    world.create("prices", Rule::Lww, held_by_all()).await;
+    let [us, eu] = ["us", "eu"].map(|region| world.client(region));
+    let place = Place::of(&world.cluster, "us");
+    for key in ["a", "b"] {
+        us.namespace("prices").put(key, "old").ack_regions(1).await.unwrap();
+    }
+    let _follower = place.follow("").await;
+    world.cut_off("eu");
+    let since = moment().await;
+    for key in ["a", "b"] {
+        us.namespace("prices").delete(key).await.unwrap();
+    }
+    eu.namespace("prices").put("b", "new").await.unwrap();
+    let preview = place.preview(&format!("-n prices --since {since} --origin us")).await;
+    let apply = |options| place.step("--apply", &preview).words(options);
+
+    apply("--wait 1s").await.fails(6, "add --without eu");
+    apply("--without us").await.fails(2, "needs other regions");
+    assert_eq!(apply("--without eu").await.json()["written"], 2);
+    assert_eq!(Vec::from_iter(texts(&us, "prices").await.into_values()), ["old", "old"]);
+
+    world.heal();
+    assert_eq!(apply("--wait 1m").await.json()["written"], 1);
+    assert_eq!(Vec::from_iter(texts(&eu, "prices").await.into_values()), ["old", "new"]);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_undo_waits_for_a_region_that_recovers() {
     let (mut cluster, us, eu) = Cluster::start_pair(2).await;
     cluster.wait_for_newest_level().await;
@@ -512,7 +543,7 @@ async fn a_plan_neither_brings_back_what_an_earlier_one_has_removed_nor_selects_
         sleep(Duration::from_secs(2)).await;
         let since = moment().await;
         keys.put("key", value).await.unwrap();
-        place.preview(&format!("--since {since} --until 2099-01-01")).await
+        place.preview(&format!("--since {since} --until 2099-01-01T00:00:00Z")).await
     };
     keys.put("key", "good").await.unwrap();
     let (first, second) = (back_up_and_put("bad").await, back_up_and_put("worse").await);

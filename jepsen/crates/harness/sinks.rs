@@ -75,8 +75,19 @@ impl Sinks {
                 axum::serve(listener, router.with_state(Arc::clone(&webhook))).into_future(),
             );
 
-            let run =
-                ["sink", "run", region, "-n", NAMESPACE, "--instance", "only", "--webhook", &url];
+            // The receiver follows generations, so a new snapshot loses nothing.
+            let run = [
+                "sink",
+                "run",
+                region,
+                "-n",
+                NAMESPACE,
+                "--instance",
+                "only",
+                "--webhook",
+                &url,
+                "--accept=loss",
+            ];
             let nodes: Vec<_> =
                 cluster.layout.nodes_of(region).map(|it| it.client.to_string()).collect();
             let (program, arguments) = cluster.command_line(region, nodes.join(","), &run)?;

@@ -3,6 +3,9 @@
 //! An ordinary tombstone has the leader's time, and so wins against every earlier value. This one is
 //! written only over a value that was seen, and directly follows it: a write of another region that
 //! wins against the value also wins against its deletion.
+//!
+//! From [`level::LOGGED_DELETIONS`] on, it is also written if readers see no value. Otherwise an undo of the write
+//! that has removed the value would bring back what this deletion has reported as deleted.
 
 use bytes::Bytes;
 
@@ -10,6 +13,7 @@ use super::{ShardState, plan::Plan};
 use crate::{
     command::{Condition, Write, WriteResult},
     hlc::HybridTime,
+    level,
     record::Record,
     vector::VersionVector,
 };
@@ -43,6 +47,9 @@ pub(super) fn delete<S: ShardState>(
     context: Option<&VersionVector>,
 ) -> WriteResult {
     let time = plan.time();
+    if level::LOGGED_DELETIONS <= plan.level() && record.live_at(time).next().is_none() {
+        return plan.delete_in_place(record, key.clone());
+    }
     match (spared(&record, context, time), plan.earlier_dot()) {
         (Some(result), _) => result,
         // There is nothing to delete, but a result needs a dot.

@@ -106,7 +106,12 @@ impl World {
         deltas
     }
 
-    fn execute(&mut self, region: usize, shard: usize, command: &Command) -> (Outcome, usize) {
+    pub(crate) fn execute(
+        &mut self,
+        region: usize,
+        shard: usize,
+        command: &Command,
+    ) -> (Outcome, usize) {
         let state = &mut self.states[region][shard];
         let before = state.frontier(NS);
         let Ok(outcome) = execute(state, command);

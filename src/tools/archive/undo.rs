@@ -58,6 +58,9 @@ pub struct Undo<'a> {
     pub identities: Option<&'a Identities>,
     /// How long each wait for the other regions may take.
     pub patience: Duration,
+    /// The numbers of the regions for which it does not wait. With any, the undo is not finished: it may hide good writes
+    /// of these regions, and miss selected ones, until it is repeated with them.
+    pub without: &'a [u32],
 }
 
 /// What a plan would do now.
@@ -209,7 +212,10 @@ impl<'a> Undo<'a> {
                 refused.remove(&repair.key).map(|reason| Left { keys: vec![repair.key], reason }),
             );
         }
-        Plans(target).advance(step, wanted, Some(time_of(&self.client.cluster().await?))).await?;
+        if self.without.is_empty() {
+            let ended = time_of(&self.client.cluster().await?);
+            Plans(target).advance(step, wanted, Some(ended)).await?;
+        }
         Ok(Outcome { namespace: plan.namespace.clone(), written, left })
     }
 

@@ -6,7 +6,7 @@
 //!
 //! Invariant: a write that has seen the result of a step does not change the result of that step.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use tombolo_core::{Actor, Content, Dot, VersionVector, stamp::Purpose};
@@ -27,11 +27,11 @@ struct Builder {
     mark: Option<usize>,
 }
 
-/// The part of a key's history that concerns its commits. All lists are in causal order.
+/// The part of a key's history that concerns its commits. Its lists are in causal order.
 #[derive(Default)]
 struct Key {
-    /// The selected commits, each with its first write of the key.
-    members: Vec<(usize, Dot)>,
+    /// The selected commits, by their first writes of the key.
+    members: BTreeMap<Dot, usize>,
     builders: Vec<Builder>,
     /// The writes of undos, each with its step and what it had seen.
     marks: Vec<(Dot, usize, VersionVector)>,
@@ -73,55 +73,17 @@ impl Fates {
             true => was || commit.is_whole(),
             false => was && plans.any_is_active_after(&commit.plans, step),
         };
-        let (mut after, mut undecided) =
-            (Vec::from_iter(commits.iter().zip(&before).map(is_wanted)), Vec::new());
-        let reversed = &self.reversed;
-        // If a write would build on what is not true, one of the two commits stays as it was.
-        let mut check = |key: &Key,
-                         builder: &Builder,
-                         &(member, dot): &(usize, Dot),
-                         undecided: &mut Vec<usize>| {
-            let Some(changed) = [Some(member), builder.commit]
-                .into_iter()
-                .flatten()
-                .find(|&it| after[it] != before[it])
-            else {
-                return;
-            };
-            if builder.commit.is_some_and(|it| after[it])
-                || !builder.seen.covers(dot)
-                || plans.any_is_active_after(&builder.plans, step)
-            {
-                return;
-            }
-            let seen_after = key
-                .step_seen(builder.mark, dot)
-                .map(|step| reversed.get(step).unwrap_or(&after)[member]);
-            if seen_after.unwrap_or(false) != after[member] {
-                after[changed] = before[changed];
-                undecided.push(changed);
-            }
+        let after = Vec::from_iter(commits.iter().zip(&before).map(is_wanted));
+        let mut decision = Decision {
+            keys: self.keys.values().collect(),
+            reversed: &self.reversed,
+            before,
+            after,
+            readers: BTreeMap::new(),
+            staying: Vec::new(),
         };
-        for key in self.keys.values() {
-            for builder in &key.builders {
-                key.members.iter().for_each(|member| check(key, builder, member, &mut undecided));
-            }
-        }
-        while let Some(commit) = undecided.pop() {
-            for key in commits[commit].keys.iter().filter_map(|name| self.keys.get(name)) {
-                for builder in key.builders.iter().filter(|builder| builder.commit == Some(commit))
-                {
-                    key.members
-                        .iter()
-                        .for_each(|member| check(key, builder, member, &mut undecided));
-                }
-                for member in key.members.iter().filter(|member| member.0 == commit) {
-                    key.builders
-                        .iter()
-                        .for_each(|builder| check(key, builder, member, &mut undecided));
-                }
-            }
-        }
+        decision.settle(|builder| !plans.any_is_active_after(&builder.plans, step));
+        let after = decision.after;
         self.reversed.push(after);
     }
 
@@ -131,17 +93,125 @@ impl Fates {
 
     /// The selected commits that have written a key.
     pub(super) fn commits_of(&self, key: &Bytes) -> impl Iterator<Item = usize> {
-        self.keys.get(key).into_iter().flat_map(|key| &key.members).map(|&(commit, _)| commit)
+        self.keys.get(key).into_iter().flat_map(|key| key.members.values().copied())
     }
 
     /// Whether a key needs a write even if it has the right value: later writes must be able to see that one of its commits
     /// was reversed or restored.
     pub(super) fn lacks_mark(&self, name: &Bytes) -> bool {
         let Some(key) = self.keys.get(name) else { return false };
-        key.members.iter().any(|&(commit, dot)| {
+        key.members.iter().any(|(&dot, &commit)| {
             let step = key.step_seen(key.marks.len().checked_sub(1), dot);
             step.is_some_and(|step| self.reversed[step][commit]) != self.is_reversed(commit)
         })
+    }
+}
+
+/// The builders of a key that have seen the same write of an undo last. They agree about each member that they have seen.
+#[derive(Default)]
+struct Readers {
+    /// The members that were compared with their view.
+    compared: VersionVector,
+    /// The commits of those that the step restores, each under the last member of each actor that it has seen.
+    restored: BTreeSet<(Dot, usize)>,
+}
+
+/// One step. If a write would build on what is not true, one of the two commits *stays* as it was. A member is compared
+/// once for all [`Readers`] of a kind, so the time is linear in the commits of a key.
+struct Decision<'a> {
+    keys: Vec<&'a Key>,
+    /// After each earlier step, whether each commit is reversed.
+    reversed: &'a [Vec<bool>],
+    before: Vec<bool>,
+    after: Vec<bool>,
+    /// By the position of their key, and their [`Builder::mark`].
+    readers: BTreeMap<(usize, Option<usize>), Readers>,
+    /// The commits that stay, and whose consequences are still to be drawn.
+    staying: Vec<usize>,
+}
+
+impl Decision<'_> {
+    /// `is_kept` says whether no plan removes a builder by itself.
+    fn settle(&mut self, is_kept: impl Fn(&Builder) -> bool) {
+        let mut members = vec![Vec::new(); self.after.len()];
+        let mut builders = vec![Vec::new(); self.after.len()];
+        for (position, key) in self.keys.clone().into_iter().enumerate() {
+            key.members.iter().for_each(|(&dot, &commit)| members[commit].push((position, dot)));
+            for builder in key.builders.iter().filter(|builder| is_kept(builder)) {
+                let Some(commit) = builder.commit else {
+                    self.keep_members(position, builder);
+                    continue;
+                };
+                builders[commit].push((position, builder));
+                if self.before[commit] && !self.after[commit] {
+                    let readers = self.readers.entry((position, builder.mark)).or_default();
+                    let seen = builder.seen.iter();
+                    readers.restored.extend(seen.map(|(actor, seq)| (Dot { actor, seq }, commit)));
+                }
+            }
+        }
+        let commits = 0..self.after.len();
+        self.staying = commits.clone().filter(|&commit| !self.changes(commit)).collect();
+        // A restored commit comes into effect only after all that can keep it reversed.
+        let mut restored = commits;
+        while let Some(commit) = self.staying.pop().or_else(|| restored.next()) {
+            if !self.changes(commit) {
+                members[commit].iter().for_each(|&(key, dot)| self.keep_builders(key, dot, commit));
+            }
+            if !self.after[commit] {
+                builders[commit].iter().for_each(|&(key, builder)| self.keep_members(key, builder));
+            }
+        }
+    }
+
+    fn changes(&self, commit: usize) -> bool {
+        self.after[commit] != self.before[commit]
+    }
+
+    fn stay(&mut self, commit: usize) {
+        if self.changes(commit) {
+            self.after[commit] = self.before[commit];
+            self.staying.push(commit);
+        }
+    }
+
+    /// Whether the builders with a mark have seen a member in another state than it has after the step.
+    fn differs(&self, key: usize, mark: Option<usize>, dot: Dot, member: usize) -> bool {
+        let step = self.keys[key].step_seen(mark, dot);
+        let seen = step.is_some_and(|step| self.reversed.get(step).unwrap_or(&self.after)[member]);
+        seen != self.after[member]
+    }
+
+    /// Keeps the members on which a builder that is in effect builds.
+    fn keep_members(&mut self, key: usize, builder: &Builder) {
+        let readers = self.readers.entry((key, builder.mark)).or_default();
+        let compared = readers.compared.clone();
+        readers.compared.join(&builder.seen);
+        let of_key: &Key = self.keys[key];
+        for (actor, seq) in builder.seen.iter().filter(|&(actor, seq)| compared.get(actor) < seq) {
+            let first = Dot { actor, seq: compared.get(actor) + 1 };
+            for (&dot, &member) in of_key.members.range(first..=Dot { actor, seq }) {
+                if self.differs(key, builder.mark, dot, member) {
+                    self.stay(member);
+                }
+            }
+        }
+    }
+
+    /// Keeps the commits reversed that have seen a member in another state than the one in which it stays.
+    fn keep_builders(&mut self, key: usize, dot: Dot, member: usize) {
+        let readers = self.readers.range((key, None)..(key + 1, None));
+        for mark in Vec::from_iter(readers.map(|(&(_, mark), _)| mark)) {
+            if !self.differs(key, mark, dot, member) {
+                continue;
+            }
+            let restored = &mut self.readers.entry((key, mark)).or_default().restored;
+            let of_actor =
+                restored.range((dot, 0)..).take_while(|(last, _)| last.actor == dot.actor);
+            let found = Vec::from_iter(of_actor.copied());
+            found.iter().for_each(|entry| _ = restored.remove(entry));
+            found.into_iter().for_each(|(_, commit)| self.stay(commit));
+        }
     }
 }
 
@@ -172,7 +242,7 @@ impl Scan {
         }
         if let Some(commit) = event.commit {
             self.relevant.add(dot);
-            self.key.members.push((commit, dot));
+            self.key.members.insert(dot, commit);
         }
         let mut contents = event.writes.iter().map(|write| &write.0.sibling.content);
         // Like an expiry, the deletion by an erasure does not depend on the value.
@@ -194,5 +264,37 @@ impl Scan {
                 mark,
             });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{testing::actor, undo::Filter};
+
+    /// Comparing each commit with each earlier one would take many minutes.
+    #[test]
+    fn a_write_in_a_long_row_of_commits_of_one_key_keeps_exactly_the_earlier_ones() {
+        const COUNT: usize = 200_000;
+        let mut key = Key::default();
+        let mut seen = VersionVector::new();
+        let mut commits = Vec::new();
+        for position in 0..COUNT {
+            let builder =
+                |commit| Builder { commit, plans: Vec::new(), seen: seen.clone(), mark: None };
+            key.builders.extend((position == COUNT / 2).then(|| builder(None)));
+            key.builders.push(builder(Some(position)));
+            let dot = Dot { actor: actor(position % 3), seq: position as u64 + 1 };
+            key.members.insert(dot, position);
+            seen.add(dot);
+            commits.push(Commit::default());
+            commits[position].plans.push(1);
+        }
+        let mut plans = KnownPlans::default();
+        plans.add(1, Filter::default(), true);
+        let mut fates = Fates { keys: [(Bytes::new(), key)].into(), reversed: Vec::new() };
+
+        fates.take_step(0, &commits, &plans);
+        assert!((0..COUNT).all(|commit| fates.is_reversed(commit) == (COUNT / 2 <= commit)));
     }
 }

@@ -1,6 +1,9 @@
 //! The history of one namespace: a backup, the archived changes since, and those that only the region has yet.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use tokio::time::{Instant, sleep};
 use tombolo_backup::{Cursor, Recipients, SegmentIndex, Summary};
@@ -57,6 +60,7 @@ pub(super) struct History<'a> {
     pub(super) recipients: Recipients,
     pub(super) regions: BTreeMap<u32, String>,
     client: &'a Client,
+    without: &'a [u32],
     position: Position,
     progress: Progress<'a>,
 }
@@ -175,8 +179,15 @@ impl<'a> History<'a> {
         };
         let (recipients, regions, progress) =
             (summary.recipients, BTreeMap::new(), Progress::new(target));
-        let mut history =
-            Self { data, recipients, regions, client: undo.client, position, progress };
+        let mut history = Self {
+            data,
+            recipients,
+            regions,
+            client: undo.client,
+            without: undo.without,
+            position,
+            progress,
+        };
         history.catch_up(false).await?;
         Ok(history)
     }
@@ -223,7 +234,7 @@ impl<'a> History<'a> {
     }
 
     /// Waits until this region has all that the other holders have written. With `is_mutual`, that is what they have
-    /// written before they applied what this region has now.
+    /// written before they applied what this region has now. It does not wait for the regions in [`Undo::without`].
     pub(super) async fn settle(
         &mut self,
         is_mutual: bool,
@@ -251,6 +262,7 @@ impl<'a> History<'a> {
         let mut awaited = BTreeMap::<(u32, u32), OriginMark>::new();
         loop {
             let (mut problem, mut is_silent) = (None, false);
+            let mut late = BTreeSet::new();
             for (shard, mark) in self
                 .catch_up(true)
                 .await
@@ -258,6 +270,9 @@ impl<'a> History<'a> {
                 .into_iter()
                 .flat_map(|(shard, all)| all.into_iter().map(move |it| (shard, it)))
             {
+                if self.without.contains(&mark.region) {
+                    continue;
+                }
                 let (place, name) = (
                     (shard, mark.region),
                     self.regions.get(&mark.region).cloned().unwrap_or_default(),
@@ -266,7 +281,7 @@ impl<'a> History<'a> {
                     awaited.entry(place).or_insert_with(|| mark.clone());
                 }
                 match awaited.get(&place) {
-                    Some(mark) if has_writes(&self.position, shard, mark) => {}
+                    Some(mark) if has_writes(&self.position, shard, mark) => continue,
                     None if mark.hybrid_time == 0 => {
                         (problem, is_silent) = (
                             Some(format!("region {name} does not answer ({})", mark.problem)),
@@ -282,17 +297,20 @@ impl<'a> History<'a> {
                             problem.or(Some(format!("writes of region {name} have not arrived")))
                     }
                 }
+                late.insert(name);
             }
             let Some(problem) = problem else { return Ok(()) };
             if (if is_silent && !is_mutual { patience.min(SILENCE_MAX) } else { patience })
                 <= begun.elapsed()
             {
+                let late = Vec::from_iter(late).join(",");
                 return Err(Error::Waiting(match is_mutual {
                     true => format!(
                         "the undo is not finished, because {problem}. Until you repeat the command, it may hide good writes of that region"
                     ),
                     false => format!(
-                        "{problem}, so an undo could hide its good writes. Wait for that region, or fence it"
+                        "{problem}, so an undo could hide its good writes. Wait for that region, or fence it if it is lost. \
+                         To repair the other regions now, add --without {late} to --apply or --cancel"
                     ),
                 }));
             }

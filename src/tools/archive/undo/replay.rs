@@ -6,15 +6,18 @@
 //! Invariant: an element that only kept writes have changed is never repaired.
 
 mod counter;
+mod document;
 mod repair;
 mod siblings;
+mod timeline;
+mod touches;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use tombolo_core::{
     Content, Dot, HybridTime, Record, Rule, VersionVector,
-    document::{OBJECT, node_key},
+    document::{OBJECT, is_root},
     element::{self, Element, Kind, Part},
     lock::{Term, is_lock_key},
     record::{Delta, Sibling},
@@ -22,7 +25,7 @@ use tombolo_core::{
 };
 
 pub use self::repair::Repair;
-use self::{counter::Counter, siblings::Siblings};
+use self::{counter::Counter, document::Roots, siblings::Siblings, touches::Touches};
 use super::selection::Event;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,21 +51,28 @@ pub(super) struct Replay {
     has_erased_causes: bool,
     /// The records as they are.
     actual: BTreeMap<Bytes, Record>,
-    /// The keys of those with a value.
+    /// The keys of those with a value. Except in a document, removed values do not count.
     live: BTreeSet<Bytes>,
     /// The siblings that the kept writes leave of each record, except for counters.
     kept: BTreeMap<Bytes, Vec<Sibling>>,
     /// By their paths.
     counters: BTreeMap<Vec<Bytes>, Counter>,
     siblings: Siblings,
+    touches: Touches,
+    actual_roots: Roots,
+    kept_roots: Roots,
     /// The records that other writes have changed.
     touched: BTreeSet<Bytes>,
     /// The values that undos have written.
     copies: BTreeSet<Dot>,
-    /// The deadlines that removed writes have given to a document. A patch keeps the deadline that it finds.
-    bad_deadlines: BTreeSet<HybridTime>,
+    /// The values that removed writes have written.
+    removed_values: BTreeSet<Dot>,
+    /// The deadlines of all writes, in milliseconds, and whether a policy has given each to a write of an undo.
+    deadlines: BTreeMap<u64, bool>,
     /// The first removed write of each actor.
     removed: Vec<Dot>,
+    /// The first write of each actor that is removed, or that an undo has made.
+    others: Vec<Dot>,
     /// Whether a client's kept write has seen a removed one.
     pub(super) is_rewritten: bool,
     /// Why the key cannot be repaired.
@@ -75,10 +85,27 @@ fn has_seen(event: &Event, write: &Delta, dot: Dot) -> bool {
         || (dot.actor == write.sibling.dot.actor && dot.seq < write.sibling.dot.seq)
 }
 
+/// The later of two deadlines, where `None` means never.
+fn later(left: Option<HybridTime>, right: Option<HybridTime>) -> Option<HybridTime> {
+    Some(left?.max(right?))
+}
+
+/// The deadline that a write has, or gives.
+const fn deadline_in(content: &Content) -> Option<HybridTime> {
+    match content {
+        Content::CounterDeadline { expire, .. } => Some(*expire),
+        _ => content.expire(),
+    }
+}
+
+fn add_if_first(firsts: &mut Vec<Dot>, dot: Dot) {
+    if firsts.iter().all(|known| known.actor != dot.actor) {
+        firsts.push(dot);
+    }
+}
+
 impl Replay {
     pub(super) fn new(rule: Rule, key: Bytes, erased: Option<u64>) -> Self {
-        let (actual, live, kept, counters, siblings, touched, copies, bad_deadlines, removed) =
-            Default::default();
         Self {
             rule,
             key,
@@ -86,18 +113,27 @@ impl Replay {
             unerased: Vec::new(),
             erased_writes: Vec::new(),
             has_erased_causes: false,
-            actual,
-            live,
-            kept,
-            counters,
-            siblings,
-            touched,
-            copies,
-            bad_deadlines,
-            removed,
+            actual: BTreeMap::new(),
+            live: BTreeSet::new(),
+            kept: BTreeMap::new(),
+            counters: BTreeMap::new(),
+            siblings: Siblings::default(),
+            touches: Touches::default(),
+            actual_roots: Roots::default(),
+            kept_roots: Roots::default(),
+            touched: BTreeSet::new(),
+            copies: BTreeSet::new(),
+            removed_values: BTreeSet::new(),
+            deadlines: BTreeMap::new(),
+            removed: Vec::new(),
+            others: Vec::new(),
             is_rewritten: false,
             left: None,
         }
+    }
+
+    fn leave(&mut self, reason: &'static str) {
+        self.left.get_or_insert(reason);
     }
 
     fn is_erased(&self, ms: u64) -> bool {
@@ -118,8 +154,8 @@ impl Replay {
     }
 
     fn note_unerased(&mut self, dot: Dot) {
-        if self.erased.is_some() && self.unerased.iter().all(|known| known.actor != dot.actor) {
-            self.unerased.push(dot);
+        if self.erased.is_some() {
+            add_if_first(&mut self.unerased, dot);
         }
     }
 
@@ -130,6 +166,7 @@ impl Replay {
                 .values_mut()
                 .for_each(|kept| kept.retain(|held| !event.seen.covers(held.dot)));
             self.counters.clear();
+            self.kept_roots.forget(&event.seen);
             self.has_erased_causes = true;
         }
     }
@@ -141,7 +178,14 @@ impl Replay {
     /// Adds a record of the backup.
     pub(super) fn begin_with(&mut self, key: Bytes, record: Record) {
         let is_erased = self.is_erased(record.latest_time().physical_ms());
+        if self.rule == Rule::Json && is_root(&key) {
+            self.actual_roots.begin_with(&record);
+            if !is_erased {
+                self.kept_roots.begin_with(&record);
+            }
+        }
         for held in record.siblings() {
+            self.note_deadline(held, Class::Kept);
             match is_erased {
                 true if held.content.is_present() => {
                     self.erased_writes.push((key.clone(), held.dot, true))
@@ -165,8 +209,11 @@ impl Replay {
     }
 
     /// Adds the next event in causal order. `is_selected`: by any plan, even a cancelled one.
-    pub(super) fn add(&mut self, event: &Event, mut class: Class, is_selected: bool) {
-        let (root, is_erased) = (node_key(&self.key, &[]), self.is_erased(event.not_before));
+    pub(super) fn add(&mut self, event: &Event, class: Class, is_selected: bool) {
+        if self.left.is_some() {
+            return;
+        }
+        let is_erased = self.is_erased(event.not_before);
         let is_addition = event
             .writes
             .iter()
@@ -177,120 +224,131 @@ impl Replay {
             true => self.erase_causes(event),
             false => self.note_unerased(event.dot()),
         }
-        let was_absent = self.rule == Rule::Json
-            && self
-                .kept_document(&root)
-                .is_none_or(|deadline| deadline.is_some_and(|it| it <= event.made));
-        if self.rule == Rule::Json && class == Class::Expiry && was_absent {
-            // Otherwise the fields would return with the next document of this key.
-            class = Class::Kept;
-        }
-        let is_created = self.actual.get(&root).is_none_or(|record| {
-            record.is_dead()
-                || record.siblings().iter().all(|held| held.content.has_expired(event.made))
-        });
-        let ends_present =
-            event.writes.last().is_some_and(|write| write.0.sibling.content.is_present());
-        if self.rule == Rule::Json
-            && class == Class::Kept
-            && !was_absent
-            && is_created
-            && ends_present
-            && self.has_seen_removed(event)
-        {
-            self.left = Some(
-                "a later write has created the document anew; if it was a patch, the earlier fields are missing",
-            );
-        }
         for write in event.writes.iter().map(|write| &write.0) {
-            let element = self.element(&write.key);
-            let record = self.actual.entry(write.key.clone()).or_default();
-            let (before, added) = (
-                record.siblings().last().and_then(|held| held.content.expire()),
-                counter::amount(record, write),
-            );
-            record.apply(write, &event.seen, self.rule);
-            if record.is_dead() {
-                self.live.remove(&write.key)
-            } else {
-                self.live.insert(write.key.clone())
-            };
-            let content = &write.sibling.content;
-            if is_erased && content.is_present() {
-                self.erased_writes.push((
-                    write.key.clone(),
-                    write.sibling.dot,
-                    class == Class::Kept,
-                ));
+            let added = self.apply(event, write, class);
+            if !is_erased {
+                let replayed = self.replay(event, write, added, class, is_selected);
+                replayed.unwrap_or_else(|reason| self.leave(reason));
+            } else if write.sibling.content.is_present() {
+                let is_kept = class == Class::Kept;
+                self.erased_writes.push((write.key.clone(), write.sibling.dot, is_kept));
             }
-            if is_erased || (content.is_restated() && !(was_absent && class == Class::Kept)) {
-                continue;
-            }
-            if class != Class::Kept {
-                self.note_change(write, element.as_ref(), class, before);
-            }
-            match element {
-                Some(Element { path, part: Part::Share(owner), .. }) => {
-                    self.counters.entry(path).or_default().add(
-                        event,
-                        (owner, &write.sibling),
-                        added,
-                        class,
-                    );
-                }
-                _ if self.rule == Rule::Siblings => {
-                    let kept = self.kept.entry(write.key.clone()).or_default();
-                    self.left = self
-                        .left
-                        .or(self.siblings.add(kept, event, write, (class, is_selected)).err());
-                }
-                _ if class == Class::Kept => self.keep(event, write, element.as_ref()),
-                _ => {}
-            }
+        }
+        if is_erased {
+            return;
+        }
+        if self.rule == Rule::Json {
+            self.add_edit(event, class);
         }
         match class {
-            _ if is_erased => {}
-            Class::Removed if self.removed.iter().all(|dot| dot.actor != event.dot().actor) => {
-                self.removed.push(event.dot())
+            Class::Removed => {
+                add_if_first(&mut self.removed, event.dot());
+                add_if_first(&mut self.others, event.dot());
             }
+            Class::Undo => add_if_first(&mut self.others, event.dot()),
+            Class::Kept if event.purpose == Purpose::Upkeep => {}
             Class::Kept if !is_addition && self.has_seen_removed(event) => {
-                self.is_rewritten |= event.purpose != Purpose::Upkeep;
+                self.is_rewritten = true;
                 self.check_emptied(event);
             }
-            _ => {}
+            Class::Kept | Class::Expiry => {}
         }
+    }
+
+    /// Applies a write to its actual record, and returns what it adds to a counter.
+    fn apply(&mut self, event: &Event, write: &Delta, class: Class) -> i128 {
+        self.note_deadline(&write.sibling, class);
+        if class == Class::Removed && matches!(self.rule, Rule::Set | Rule::Map | Rule::Counter) {
+            self.removed_values.insert(write.sibling.dot);
+        }
+        let record = self.actual.entry(write.key.clone()).or_default();
+        let added = counter::amount(record, write);
+        record.apply(write, &event.seen, self.rule);
+        let counts =
+            |held: &Sibling| held.content.is_present() && !self.removed_values.contains(&held.dot);
+        if record.siblings().iter().any(counts) {
+            self.live.insert(write.key.clone());
+        } else {
+            self.live.remove(&write.key);
+        }
+        added
+    }
+
+    /// Applies a write to what the kept writes make. Fails if the result is unknown.
+    fn replay(
+        &mut self,
+        event: &Event,
+        write: &Delta,
+        added: i128,
+        class: Class,
+        is_selected: bool,
+    ) -> Result<(), &'static str> {
+        let element = self.element(&write.key);
+        if class != Class::Kept {
+            self.note_change(write, element.as_ref(), class);
+        }
+        if let Some(Element { path, part: Part::Share(owner), .. }) = element {
+            let has_seen_other = self.has_seen_other(event);
+            let counter = self.counters.entry(path).or_default();
+            return counter.add(event, (owner, &write.sibling), added, class, has_seen_other);
+        }
+        match self.rule {
+            Rule::Siblings => {
+                let kept = self.kept.entry(write.key.clone()).or_default();
+                let is_same = |held: &Sibling| held.content.data() == write.sibling.content.data();
+                if class == Class::Kept && self.touches.repeats(write) && !kept.iter().any(is_same)
+                {
+                    return Err("a later put or touch has repeated a selected value");
+                }
+                self.siblings.add(kept, event, write, (class, is_selected))?;
+            }
+            // An edit is judged whole.
+            Rule::Json => {}
+            _ if class != Class::Kept => {}
+            Rule::Lww => {
+                let kept = self.kept.get(&write.key).map_or(&[][..], Vec::as_slice);
+                if let Some(sibling) = self.touches.adapt(event, write, kept)? {
+                    self.keep(event, write, sibling);
+                }
+            }
+            _ => self.keep(event, write, write.sibling.clone()),
+        }
+        Ok(())
     }
 
     fn has_seen_removed(&self, event: &Event) -> bool {
         self.removed.iter().any(|&dot| event.seen.covers(dot))
     }
 
-    /// The deadline of the document that the kept writes make; `None` if they make none.
-    fn kept_document(&self, root: &Bytes) -> Option<Option<HybridTime>> {
-        let values = self.kept.get(root)?.iter().filter(|held| held.content.is_present());
-        values.map(|held| held.content.expire()).reduce(|left, right| Some(left?.max(right?)))
+    fn has_seen_other(&self, event: &Event) -> bool {
+        self.others.iter().any(|&dot| event.seen.covers(dot))
     }
 
-    /// Notes a write that is not kept. `deadline` is that of its record before.
-    fn note_change(
-        &mut self,
-        write: &Delta,
-        element: Option<&Element>,
-        class: Class,
-        deadline: Option<HybridTime>,
-    ) {
+    /// An undo writes only the deadlines of earlier writes, so a new one comes from a policy.
+    fn note_deadline(&mut self, write: &Sibling, class: Class) {
+        if let Some(deadline) = deadline_in(&write.content) {
+            self.deadlines.entry(deadline.physical_ms()).or_insert(class == Class::Undo);
+        }
+    }
+
+    /// A policy gives its default deadline to a value that an undo writes without one.
+    fn is_same_deadline(&self, present: Option<HybridTime>, wanted: Option<HybridTime>) -> bool {
+        match (present.map(HybridTime::physical_ms), wanted.map(HybridTime::physical_ms)) {
+            (Some(present), None) => self.deadlines.get(&present) == Some(&true),
+            (present, wanted) => present == wanted,
+        }
+    }
+
+    /// Notes a write that is not kept.
+    fn note_change(&mut self, write: &Delta, element: Option<&Element>, class: Class) {
         self.touched.insert(write.key.clone());
         self.copies.extend((class == Class::Undo).then_some(write.sibling.dot));
+        if !self.rule.is_typed() {
+            self.touches.note(&write.sibling);
+        }
         if class != Class::Removed {
             return;
         }
-        self.bad_deadlines.extend(
-            write
-                .sibling
-                .content
-                .expire()
-                .filter(|&new| Some(new) != deadline && self.rule == Rule::Json),
-        );
         if element.is_some_and(|element| matches!(element.part.kind(), Kind::Max | Kind::Min)) {
             self.left =
                 Some("the values that have lost to its maximum or minimum were never logged");
@@ -304,20 +362,10 @@ impl Replay {
         }
     }
 
-    fn keep(&mut self, event: &Event, write: &Delta, element: Option<&Element>) {
-        let mut sibling = write.sibling.clone();
-        if let Content::Restated { data, .. } = &sibling.content {
-            // A put of an absent document assigns all its fields.
-            sibling.content = Content::value(data.clone());
-        }
-        if let Content::Root { data, expire, .. } = &sibling.content
-            && self.bad_deadlines.contains(expire)
-        {
-            sibling.content = match self.kept_document(&write.key).flatten() {
-                Some(expire) => Content::Root { data: data.clone(), expire, is_shortened: false },
-                None => Content::value(data.clone()),
-            };
-        }
+    /// Adds `sibling` for a kept write, in place of what the write has seen.
+    fn keep(&mut self, event: &Event, write: &Delta, sibling: Sibling) {
+        let element = self.element(&write.key);
+        let element = element.as_ref();
         // In a document, anything but an object replaces the fields below it. In a map, only a deletion has no value.
         let is_whole = match self.rule {
             Rule::Json => sibling.content.data().is_none_or(|data| *data != OBJECT),
@@ -340,7 +388,7 @@ impl Replay {
             .filter(|_| is_whole)
             .map(|element| Bytes::from(element::prefix(&self.key, &element.path)));
         let (actual, copies) = (&self.actual, &self.copies);
-        self.kept.entry(write.key.clone()).or_default();
+        let mut emptied = Vec::new();
         let start = below.as_ref().unwrap_or(&write.key);
         for (key, values) in self
             .kept
@@ -357,22 +405,35 @@ impl Replay {
                 })
             };
             values.retain(|held| !has_seen(event, write, held.dot) || is_left(held));
+            emptied.extend(values.is_empty().then(|| key.clone()));
+        }
+        for key in emptied {
+            self.kept.remove(&key);
         }
         if let Some(Element { path, .. }) = element.filter(|_| is_whole) {
             let below = self.counters.iter_mut().filter(|(other, _)| other.starts_with(path));
-            below.for_each(|(_, counter)| counter.delete_hidden(&event.seen));
+            below.for_each(|(_, counter)| counter.delete_hidden(event, write.sibling.dot));
         }
-        self.kept.entry(write.key.clone()).or_default().push(sibling);
+        // Other deletions leave nothing in a record.
+        if self.rule == Rule::Lww
+            || sibling.content.is_present()
+            || sibling.content == Content::Removed
+        {
+            self.kept.entry(write.key.clone()).or_default().push(sibling);
+        }
     }
 
-    /// A write that leaves nothing of a set or a map may have meant to delete all of it. Then the elements that a removed
-    /// write had deleted must not return, but the change does not tell.
+    /// A write that leaves only removed values in a set, a map or a counter may have meant to delete all of it. Then what a
+    /// removed write had deleted, or had kept the write's context from deleting, must not return, but the change does not tell.
     fn check_emptied(&mut self, event: &Event) {
-        let deleted = event
-            .writes
-            .iter()
-            .map(|write| &write.0)
-            .filter(|write| !write.sibling.content.is_present());
+        if !matches!(self.rule, Rule::Set | Rule::Map | Rule::Counter) {
+            return;
+        }
+        let deleted = event.writes.iter().map(|write| &write.0).filter(|write| {
+            matches!(write.sibling.content, Content::Tombstone | Content::CounterTombstone { .. })
+        });
+        let mut after = event.seen.clone();
+        event.writes.iter().for_each(|write| after.add(write.0.sibling.dot));
         let mut paths = BTreeSet::new();
         for (write, Element { path, part, .. }) in
             deleted.filter_map(|write| Some((write, self.element(&write.key)?)))
@@ -385,7 +446,7 @@ impl Replay {
             }
             paths.extend((0..=path.len()).map(|depth| path[..depth].to_vec()));
         }
-        for path in paths.into_iter().filter(|_| matches!(self.rule, Rule::Set | Rule::Map)) {
+        for path in paths {
             let prefix = Bytes::from(element::prefix(&self.key, &path));
             let is_seen = |held: &Sibling| {
                 held.content.is_present()
@@ -396,11 +457,19 @@ impl Replay {
                 self.kept.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix));
             let mut live =
                 self.live.range(prefix.clone()..).take_while(|key| key.starts_with(&prefix));
-            let is_empty = !live.any(|key| self.actual[key].siblings().iter().any(is_seen));
+            let is_empty = !live.any(|key| {
+                let record = &self.actual[key];
+                record.siblings().iter().any(|held| {
+                    held.content.is_present()
+                        && record.expiry_of(held).is_none_or(|deadline| event.made < deadline)
+                        && event.seen.covers(held.dot)
+                        && !self.removed_values.contains(&held.dot)
+                })
+            });
             let mut counters = self.counters.iter().filter(|(other, _)| other.starts_with(&path));
             if is_empty
                 && (values.any(|(_, held)| held.iter().any(is_seen))
-                    || counters.any(|(_, it)| it.has_any(&event.seen, event.made)))
+                    || counters.any(|(_, counter)| counter.has_any(&after, event.made)))
             {
                 self.left = Some("a later write has emptied the value");
             }
@@ -409,8 +478,11 @@ impl Replay {
 
     /// The record that the kept writes make.
     fn kept_record(&self, key: &Bytes) -> Record {
-        let (mut record, mut siblings) =
-            (Record::default(), self.kept.get(key).cloned().unwrap_or_default());
+        self.record_of(key, self.kept.get(key).cloned().unwrap_or_default())
+    }
+
+    fn record_of(&self, key: &Bytes, mut siblings: Vec<Sibling>) -> Record {
+        let mut record = Record::default();
         siblings.sort_by_key(|held| held.dot);
         for sibling in siblings {
             let delta = Delta {

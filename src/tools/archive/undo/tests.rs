@@ -1,9 +1,11 @@
 //! Compares an undo with the same schedule without the bad writes.
 
+mod twins;
+
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tombolo_backup::Target;
 use tombolo_core::{
-    Content, HybridTime, VersionVector,
+    Content, HybridTime, ShardState as _, VersionVector,
     command::{Operation, Write},
     document::{Document, Edit, Nodes},
     element::{Element, user_key},
@@ -12,6 +14,7 @@ use tombolo_core::{
 };
 use tombolo_proto::v1::{self, operation, write};
 
+use self::twins::{Request, send};
 use super::{history::Data, *};
 use crate::{
     base::Base,
@@ -269,200 +272,6 @@ fn change(
     write
 }
 
-/// A world, and the one in which only the good writes were made.
-struct Twins {
-    worlds: [World; 2],
-    /// What a client of each region has last read of each key, in both worlds.
-    contexts: BTreeMap<(usize, &'static str), [Option<VersionVector>; 2]>,
-    random: StdRng,
-}
-
-impl Twins {
-    fn action(&mut self, is_bad: bool) -> (&'static [&'static str], Action) {
-        let (random, rule) = (&mut self.random, self.worlds[0].rule);
-        let (number, member) = (
-            random.random_range(1..1_000_000_000),
-            Bytes::from(*["x", "y", "z"].choose(random).unwrap()),
-        );
-        let patch = |text: String| edit(Edit::patch(document(text.as_bytes())));
-        let field = ["f", "g"].choose(random).unwrap();
-        match (rule, random.random_range(0..10)) {
-            (Rule::Flag, 0..=4) => (&[], Action::Disable),
-            (Rule::Flag, _) => (&[], Action::Enable),
-            (_, 0) => (&[], Action::Clear),
-            (Rule::Lww | Rule::Siblings, _) => (&[], Action::Assign(number.to_string().into())),
-            (Rule::Counter, _) => (&[], Action::Add(number)),
-            (Rule::Set, 1 | 2 | 9) => (&[], Action::Remove(member)),
-            (Rule::Set, _) => (&[], Action::Insert(member)),
-            (Rule::Map, 1) => {
-                (*[&["n"][..], &["r"], &["s"]].choose(random).unwrap(), Action::Clear)
-            }
-            (Rule::Map, 2) => (&["s"], Action::Remove(member)),
-            (Rule::Map, 3..6) => (&["s"], Action::Insert(member)),
-            (Rule::Map, 6 | 7) => (&["n"], Action::Add(number)),
-            (Rule::Map, _) => (&["r"], Action::Assign(number.to_string().into())),
-            // What a good put or a good removal of a field writes depends on the document, which the undo cannot know.
-            (_, 1..=2) if is_bad => {
-                (&[], edit(Edit::put(document(format!(r#"{{"{field}":{number}}}"#).as_bytes()))))
-            }
-            (_, 8 | 9) if is_bad && number % 2 == 0 => {
-                (&[], patch(format!(r#"{{"{field}":null,"o":null}}"#)))
-            }
-            (_, 3..=6) => (&[], patch(format!(r#"{{"o":{{"{field}":{number}}}}}"#))),
-            (_, _) => (&[], patch(format!(r#"{{"{field}":{number}}}"#))),
-        }
-    }
-
-    fn step(&mut self, bad_user: Option<&'static str>) {
-        self.worlds.iter_mut().for_each(|world| world.now += 1000);
-        let (region, key) =
-            (self.random.random_range(0..3), *KEYS.choose(&mut self.random).unwrap());
-        match (self.random.random_range(0..100), bad_user) {
-            (0..25, _) => {
-                let (target, shard) =
-                    ((region + self.random.random_range(1..3)) % 3, self.random.random_range(0..2));
-                self.worlds.iter_mut().for_each(|world| world.deliver(region, target, shard));
-            }
-            (25..32, _) => self.worlds.iter_mut().for_each(World::settle),
-            (32..42, _) => {
-                _ = self.contexts.insert(
-                    (region, key),
-                    self.worlds.each_ref().map(|world| context(world, region, key.as_bytes())),
-                )
-            }
-            (42..70, Some(user)) => {
-                let action = self.action(true);
-                let write = change(&self.worlds[0], user, key, action, None);
-                self.worlds[0].write(region, &write);
-            }
-            _ => {
-                let (action, is_blind) = (self.action(false), self.random.random_bool(0.4));
-                let contexts =
-                    self.contexts.remove(&(region, key)).filter(|_| !is_blind).unwrap_or_default();
-                for (world, context) in self.worlds.iter_mut().zip(contexts) {
-                    let mut write = change(world, "app", key, action.clone(), None);
-                    write
-                        .operations
-                        .iter_mut()
-                        .for_each(|operation| operation.context.clone_from(&context));
-                    world.write(region, &write);
-                }
-            }
-        }
-    }
-
-    fn steps(&mut self, most: u32, bad_user: Option<&'static str>) {
-        (0..self.random.random_range(0..most)).for_each(|_| self.step(bad_user));
-    }
-}
-
-/// Returns how many keys had to be repaired, and how many were left.
-fn compare_with_the_good_writes(rule: Rule, seed: u64) -> (usize, usize) {
-    let mut twins = Twins {
-        worlds: [World::new(rule), World::new(rule)],
-        contexts: BTreeMap::new(),
-        random: StdRng::seed_from_u64(seed),
-    };
-    let (users, mut damaged, mut left) = ([("bad", true), ("worse", true)], 0, Vec::new());
-    for own in 1..=1 + seed % 2 {
-        let known = &users[..usize::try_from(own).unwrap()];
-        twins.steps(15, None);
-        twins.steps(20, Some(known.last().unwrap().0));
-        twins.steps(6, None);
-        twins.worlds.iter_mut().for_each(World::settle);
-        damaged += KEYS
-            .iter()
-            .filter(|key| read(&twins.worlds[0], 0, key) != read(&twins.worlds[1], 0, key))
-            .count();
-        // Passes that are interrupted, while good writes go on.
-        for _ in 0..twins.random.random_range(0..3) {
-            let mut real = twins.worlds[0].clone();
-            pass(&mut real, &plans(known), own, |real| {
-                twins.worlds[0] = real.clone();
-                twins.steps(3, None);
-                twins.worlds.iter_mut().for_each(|world| world.now += 1);
-                *real = twins.worlds[0].clone();
-                twins.random.random_bool(0.8)
-            });
-            twins.worlds[0] = real;
-        }
-        twins.worlds[1].settle();
-        left.extend(finish(&mut twins.worlds[0], &plans(known), own));
-    }
-    for key in KEYS.into_iter().filter(|key| !left.contains(&Bytes::from(*key))) {
-        for region in 0..3 {
-            assert_eq!(
-                read(&twins.worlds[0], region, key),
-                read(&twins.worlds[1], 0, key),
-                "{rule:?}, seed {seed}, key {key}"
-            );
-        }
-    }
-    (damaged, left.len())
-}
-
-fn holds_for(rule: Rule, may_leave: bool) {
-    let results = (0..400).map(|seed| compare_with_the_good_writes(rule, seed));
-    let (damaged, left) = results.fold((0, 0), |sum, result| (sum.0 + result.0, sum.1 + result.1));
-    assert!(
-        damaged > 100 && left <= if may_leave { damaged / 2 } else { 0 },
-        "{damaged} keys were damaged, and {left} left"
-    );
-}
-
-#[test]
-fn registers_and_flags_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Lww, false);
-    holds_for(Rule::Flag, false);
-}
-
-#[test]
-fn counters_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Counter, false);
-}
-
-#[test]
-fn siblings_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Siblings, true);
-}
-
-#[test]
-fn sets_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Set, true);
-}
-
-#[test]
-fn maps_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Map, true);
-}
-
-#[test]
-fn documents_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Json, true);
-}
-
-#[test]
-fn cancelling_brings_back_every_value() {
-    for (rule, seed) in [Rule::Lww, Rule::Siblings, Rule::Counter, Rule::Set, Rule::Map, Rule::Json]
-        .into_iter()
-        .cycle()
-        .zip(0..600)
-    {
-        let mut twins = Twins {
-            worlds: [World::new(rule), World::new(rule)],
-            contexts: BTreeMap::new(),
-            random: StdRng::seed_from_u64(seed),
-        };
-        twins.steps(40, Some("bad"));
-        let world = &mut twins.worlds[0];
-        world.settle();
-        let before = KEYS.map(|key| read(world, 0, key));
-        finish(world, &plans(&[("bad", true)]), 1);
-        finish(world, &plans(&[("bad", true), ("bad", false)]), 1);
-        assert_eq!(KEYS.map(|key| read(world, 2, key)), before, "{rule:?}, seed {seed}");
-    }
-}
-
 #[test]
 fn an_undo_and_its_cancellation_keep_the_sum_of_accounts() {
     const ACCOUNTS: usize = 10;
@@ -511,16 +320,21 @@ fn an_undo_and_its_cancellation_keep_the_sum_of_accounts() {
     assert!(written > 1000 && left > 1000, "{written} {left}");
 }
 
+/// What [`undone`] returns for a key that is listed.
+const LEFT: &str = "left";
+
 /// Runs writes of one key, a second apart, and undoes those of `bad` a minute later.
 fn undone(rule: Rule, writes: Vec<(&'static str, Action, Option<u64>)>) -> String {
     let mut world = World::new(rule);
     for (user, action, ttl_ms) in writes {
         world.now += 1000;
-        world.write(0, &change(&world, user, "a", (&[], action), ttl_ms));
+        assert!(send(&mut world, 0, &Request { user, key: "a", path: &[], action, ttl_ms }, None));
     }
     world.now += 60_000;
-    assert_eq!(finish(&mut world, &plans(&[("bad", true)]), 1), [""; 0]);
-    read(&world, 1, "a")
+    match finish(&mut world, &plans(&[("bad", true)]), 1).is_empty() {
+        true => read(&world, 1, "a"),
+        false => LEFT.to_owned(),
+    }
 }
 
 #[test]
@@ -554,17 +368,60 @@ fn values_keep_their_own_deadlines() {
 }
 
 #[test]
-fn a_good_put_keeps_no_bad_field_unless_it_would_have_created_the_document() {
-    let put = |text: &str| edit(Edit::put(document(text.as_bytes())));
-    let (bad, later) = (
-        ("bad", put(r#"{"f":2,"n":null}"#), None),
-        ("app", put(r#"{"f":2,"g":3,"n":null}"#), None),
-    );
-    assert_eq!(
-        undone(Rule::Json, vec![("app", put(r#"{"f":null}"#), None), bad.clone(), later.clone()]),
-        r#"{"f":null,"g":3}"#
-    );
-    assert_eq!(undone(Rule::Json, vec![bad, later]), r#"{"f":2,"g":3,"n":null}"#);
+fn good_additions_outlive_a_bad_time_to_live_or_are_listed() {
+    let add = |user, amount, ttl_ms| (user, Action::Add(amount), ttl_ms);
+    let later = vec![add("bad", 1000, Some(5000)), add("app", 1, None)];
+    let all = [vec![add("app", 10, None)], later.clone()].concat();
+    assert_eq!(undone(Rule::Counter, all), "[Counter(11)]");
+    assert_eq!(undone(Rule::Counter, later), LEFT, "it may have had a time to live");
+}
+
+#[test]
+fn a_good_touch_keeps_the_good_value_instead_of_the_bad_one() {
+    let put = |user: &'static str| (user, Action::Assign(user.into()), None);
+    let writes = vec![put("app"), put("bad"), ("app", Action::Touch, Some(500_000))];
+    assert_eq!(undone(Rule::Lww, writes.clone()), r#"{b"app"}"#);
+    assert_eq!(undone(Rule::Siblings, writes), LEFT);
+}
+
+#[test]
+fn a_deletion_with_a_context_that_finds_no_value_keeps_the_key_deleted() {
+    for (is_read_early, is_collected) in
+        [(true, false), (false, false), (true, true), (false, true)]
+    {
+        let mut world = World::new(Rule::Lww);
+        let request = |user, action| Request { user, key: "a", path: &[], action, ttl_ms: None };
+        send(&mut world, 0, &request("app", Action::Assign("secret".into())), None);
+        let early = context(&world, 0, b"a");
+        world.now += 1000;
+        send(&mut world, 0, &request("bad", Action::Clear), None);
+        if is_collected {
+            world.states[0].iter_mut().for_each(|state| state.remove_record(NS, &Bytes::from("a")));
+        }
+        let read_context = if is_read_early { early } else { context(&world, 0, b"a") };
+        world.now += 1000;
+        assert!(send(&mut world, 0, &request("app", Action::Clear), read_context));
+
+        assert!(finish(&mut world, &plans(&[("bad", true)]), 1).is_empty());
+        assert_eq!(read(&world, 0, "a"), "{}", "{is_read_early}, {is_collected}");
+    }
+}
+
+#[test]
+fn a_document_stays_what_a_good_put_has_made_it() {
+    let put = |user, text: &str| (user, edit(Edit::put(document(text.as_bytes()))), None);
+    let old = put("app", r#"{"f":1,"g":1}"#);
+    for (bad, later, expected) in [
+        (r#"{"f":2,"g":1}"#, r#"{"f":2,"g":3}"#, LEFT),
+        (r#"{"f":1}"#, r#"{"f":3}"#, LEFT),
+        (r#"{"f":2,"g":1}"#, r#"{"f":3,"g":1}"#, r#"{"f":3,"g":1}"#),
+    ] {
+        let writes = vec![old.clone(), put("bad", bad), put("app", later)];
+        assert_eq!(undone(Rule::Json, writes), expected, "{bad}, {later}");
+    }
+    let later = r#"{"f":2,"g":3,"n":null}"#;
+    let writes = vec![put("bad", r#"{"f":2,"n":null}"#), put("app", later)];
+    assert_eq!(undone(Rule::Json, writes), later, "it would have created the document");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use tombolo_core::{
 };
 use tombolo_proto::v1::{self, check::Condition, operation, write};
 
-use super::{Replay, counter::sum_of};
+use super::{Replay, counter::sum_of, later};
 use crate::instant;
 
 /// Of one commit.
@@ -93,16 +93,9 @@ impl Replay {
         }
     }
 
-    /// A policy gives its default deadline to a value that an undo writes without one.
-    fn is_same_deadline(&self, present: &Sibling, wanted: Option<HybridTime>) -> bool {
-        let ms = |deadline: Option<HybridTime>| deadline.map(HybridTime::physical_ms);
-        ms(present.content.expire()) == ms(wanted)
-            || (wanted.is_none() && self.copies.contains(&present.dot))
-    }
-
     fn is_same(&self, present: &Sibling, wanted: &Sibling) -> bool {
         present.content.data() == wanted.content.data()
-            && self.is_same_deadline(present, wanted.content.expire())
+            && self.is_same_deadline(present.content.expire(), wanted.content.expire())
     }
 
     fn put(&self, value: Option<Timed<Bytes>>) -> v1::Write {
@@ -181,13 +174,11 @@ impl Replay {
             }
         }
         let text = |nodes: &Nodes| Some(nodes.document().to_text()).filter(|text| !text.is_empty());
-        let (present, wanted) =
-            (text(&actual), text(&kept).filter(|_| self.kept_document(&root).is_some()));
-        let ms = |nodes: &Nodes| nodes.deadline().map(HybridTime::physical_ms);
-        let mut roots = self.actual.get(&root).into_iter().flat_map(Record::siblings);
-        let has_deadline = wanted.is_none()
-            || ms(&actual) == ms(&kept)
-            || roots.any(|held| self.is_same_deadline(held, kept.deadline()));
+        let has_root = self.kept.get(&root).is_some_and(|values| !values.is_empty());
+        let present = text(&actual);
+        let wanted = text(&kept).filter(|_| has_root);
+        let has_deadline =
+            wanted.is_none() || self.is_same_deadline(actual.deadline(), kept.deadline());
         if present == wanted && has_deadline && !needs_write {
             return None;
         }
@@ -324,13 +315,21 @@ impl Replay {
         let shares = Vec::from_iter(
             records.filter_map(|(key, record)| Some((Element::from_key(key)?, record))),
         );
-        let (present, wanted) =
-            (sum_of(shares.clone(), now), counter.and_then(|counter| counter.target(now)));
-        let ms = |sum: Option<Timed<i128>>| {
-            sum.map(|(_, deadline)| deadline.map(HybridTime::physical_ms))
+        let wanted_shares = counter.map(|counter| counter.target(now)).unwrap_or_default();
+        // One region writes one share, so the sum gets the latest deadline.
+        let wanted = wanted_shares
+            .iter()
+            .copied()
+            .reduce(|(sum, left), (amount, right)| (sum + amount, later(left, right)));
+        let present = sum_of(shares.clone(), now);
+        let deadlines = BTreeSet::from_iter(
+            shares.into_iter().filter_map(|share| Some(sum_of([share], now)?.1)),
+        );
+        let is_wanted = |&deadline: &Option<HybridTime>| {
+            wanted_shares.iter().any(|&(_, other)| self.is_same_deadline(deadline, other))
         };
-        let has_bad_deadline =
-            counter.is_some_and(|counter| counter.has_bad_deadline()) && ms(present) != ms(wanted);
+        let has_bad_deadline = !deadlines.iter().all(is_wanted)
+            || present.zip(wanted).is_some_and(|(old, new)| !self.is_same_deadline(old.1, new.1));
         let sums = [present, wanted].map(|sum| sum.map(|(sum, _)| sum));
         // An erasure may still delete such a share, and would leave the difference that corrects it.
         let has_erased = self.lingering().any(|(key, ..)| key.starts_with(&prefix));
@@ -343,8 +342,6 @@ impl Replay {
             sums[1].map(|sum| sum.to_string().into()),
         );
         // A difference must expire together with what it corrects.
-        let deadlines =
-            BTreeSet::from_iter(shares.into_iter().filter_map(|share| ms(sum_of([share], now))));
         let starts_over = wanted.is_none() || has_bad_deadline || has_erased || deadlines.len() > 1;
         changes.deletions.extend(
             starts_over.then(|| operation_at(path, operation::Action::Delete(v1::Remove {}), None)),
