@@ -89,4 +89,4 @@ pub use tombolo_consensus::{Balancer, Disks, Fence, FitNodes, Leadership};
 pub use tombolo_core::command::WriteOutcome;
 pub use trust::StartCheck;
 pub use write::{WriteReply, WriteTraces};
-pub use readers::register_reader;
+pub use readers::{register_reader, release_readers};

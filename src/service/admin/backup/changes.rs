@@ -24,7 +24,7 @@ use tombolo_edge::{
 };
 use tombolo_peers::regions::RegionCalls;
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Consistency, Shard, ShardError};
+use tombolo_shard::{Consistency, Shard, ShardError, release_readers};
 use tombolo_storage::{StorageError, StoredChange};
 use tombolo_tasks::blocking;
 use tonic::Status;
@@ -37,6 +37,8 @@ const RESPONSE_BYTES: usize = 2 << 20;
 const READ_BYTES: usize = 256 << 10;
 /// How long a call waits for the writes in its marks, which are usually on their way.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The names of watchers begin with a number instead.
+const READER_PREFIX: &str = "backup/";
 /// A follower asks every few seconds, and its position is stored only this often.
 const REGISTRATION_PAUSE: Duration = Duration::from_secs(10);
 
@@ -70,7 +72,10 @@ impl Question for ReadChanges {
         };
         let any = if response.catalog_only { NamespaceId::CATALOG } else { NamespaceId::DEFAULT };
         catch_up(gateway, shard, any, &Consistency::Linearizable, deadline).await?;
-        if !request.reader.is_empty() {
+        if request.release_readers {
+            let released = release_readers(shard, READER_PREFIX, deadline).await;
+            released.map_err(|error| gateway.status(error))?;
+        } else if !request.reader.is_empty() {
             keep_changes(gateway, shard, &request, deadline).await?;
         }
         if request.with_marks {
@@ -114,7 +119,7 @@ async fn keep_changes(
     let read = ReadWrites { positions, reads_all: request.namespace_id.is_none(), ..Default::default() };
     // A new chain must not rely on the position of the last one.
     let pause = if request.from_now { Duration::ZERO } else { REGISTRATION_PAUSE };
-    let name = format!("backup/{}", request.reader);
+    let name = format!("{READER_PREFIX}{}", request.reader);
     register(gateway, shard, &name, Some(read), pause, deadline).await
 }
 
