@@ -5,10 +5,9 @@ use tombolo_testing::markdown::read;
 use crate::docs::git_files;
 
 /// The warnings about a loss that are still followed by a success. Each is a fault, so this list may only shrink.
-const KNOWN_LOSSES: [(&str, usize); 4] = [
+const KNOWN_LOSSES: [(&str, usize); 3] = [
     ("src/commands/backup/at.rs", 1),
     ("src/commands/backup/follow.rs", 1),
-    ("src/commands/backup/restore_as.rs", 1),
     ("src/commands/backup/verdict.rs", 1),
 ];
 

@@ -12,18 +12,18 @@ mod policies;
 pub(crate) mod protection;
 mod restore;
 mod restore_as;
+mod restore_command;
+mod source;
 pub(crate) mod status;
 mod verdict;
 mod verify;
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::Subcommand;
 use tombolo_backup::{
-    Backup, BackupError, Identities, Recipients, ShardIndex, StoreError, Summary, Target, choose,
-    shard_map,
+    Backup, BackupError, Identities, Recipients, ShardIndex, StoreError, Summary, Target, shard_map,
 };
 use tombolo_client::{
     Client,
@@ -32,14 +32,13 @@ use tombolo_client::{
 use tombolo_core::{ShardId, split::ShardMap};
 use tombolo_text::printable;
 
-use self::at::At;
+use self::at::RestoreTime;
 use self::create::Create;
 use self::delete::Delete;
 use self::follow::Follow;
 pub(crate) use self::notes::open_target;
-use self::restore::restore_region;
-use self::restore_as::{RestoreAs, restore_namespace};
-use crate::connection::{Connection, DEFAULT_NAMESPACE};
+use self::restore_command::RestoreCommand;
+use crate::connection::Connection;
 use crate::consent::{Consent, Harm};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
@@ -148,6 +147,9 @@ Example:
         connection: Connection,
     },
     /// Restores a backup in a new region, or one namespace under another name
+    ///
+    /// Without NAME and --at, it restores the latest state in the place, including the changes that `backup follow` has
+    /// archived. What later backups record as erased or revoked stays so.
     #[command(after_long_help = "\
 Examples:
   tombolo backup restore /mnt/backups -e 10.0.0.1:7101
@@ -157,15 +159,18 @@ Examples:
         /// A directory, or a URL such as s3://bucket/folder
         #[arg(value_name = "PLACE")]
         place: String,
-        /// The backup [default: the newest, preferably of the region's own cluster]
+        /// The backup [default: the latest state, preferably of the region's own cluster]
         #[arg(value_name = "NAME")]
         name: Option<String>,
         /// Restore only the namespace of -n, as ordinary writes to this one; if it does not exist, it is created with the rule and policy in the backup
         #[arg(long = "as", value_name = "NEW_NAME", requires = "namespace")]
         target: Option<String>,
-        /// Restore the data as of this time, or of this duration ago, from the changes that `backup follow` has archived; NAME then only chooses the cluster
-        #[arg(long, value_name = "TIME", value_parser = crate::since::parse_since)]
-        at: Option<SystemTime>,
+        /// Restore the data as of this time, which needs an offset such as Z, or of this duration ago, or `latest`; NAME then only chooses the cluster
+        #[arg(long, value_name = "TIME", value_parser = RestoreTime::parse)]
+        at: Option<RestoreTime>,
+        /// Bring back the values that have expired since the restored time, with this time to live
+        #[arg(long, value_name = "DURATION", value_parser = parse_period)]
+        revive_for: Option<Duration>,
         /// With --at, accept that writes of these regions may be missing
         #[arg(long, value_name = "REGIONS", value_delimiter = ',', requires = "at")]
         without: Vec<String>,
@@ -370,6 +375,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             target: new_name,
             at,
             without,
+            revive_for,
             rehome,
             yes,
             identity,
@@ -378,71 +384,19 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
         } => {
             let consent =
                 &consent.clone().accepting(Harm::Overwrite, *yes).accepting(Harm::Loss, *yes);
-            if new_name.is_none() && connection.namespace.is_some() {
-                let text = "to restore only one namespace, name the new one with --as";
-                return Err(Failure::Usage(text.to_owned()));
-            }
-            let namespace = connection.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE);
-            let target = open_target(place, io)?;
-            let region = connect(connection, Some(TIMEOUT), io).await;
-            let (name, rival) = match name {
-                Some(name) => (name.clone(), None),
-                None => {
-                    let choice =
-                        choose(&target, region.as_ref().ok().map(|(_, cluster)| cluster)).await?;
-                    choice.ambiguity.filter(|_| region.is_ok()).map_or(Ok(()), Err)?;
-                    (choice.name, choice.rival)
-                }
+            let restore = RestoreCommand {
+                place,
+                name: name.as_deref(),
+                new_namespace: new_name.as_deref(),
+                at: *at,
+                without,
+                revive_for: *revive_for,
+                rehome: *rehome,
+                identity: identity.as_deref(),
+                consent,
+                connection,
             };
-            let (identity, only) = (identity.as_deref(), new_name.as_ref().map(|_| namespace));
-            let at = at.map(|time| At { time, without, namespace: only, identity, connection });
-            let rebuilt = match (&at, &region) {
-                (Some(at), Ok((client, _))) => {
-                    Some(Box::pin(at.rebuild(client, &target, &name, io)).await?)
-                }
-                _ => None,
-            };
-            let (backup, summary) = match &rebuilt {
-                Some(rebuilt) => {
-                    let (mut backup, summary) = Backup::open(&rebuilt.target, None).await?;
-                    backup.unlock(&summary, Some(rebuilt.identities.clone()))?;
-                    (backup, summary)
-                }
-                None => open(&target, &name, identity).await?,
-            };
-            let (client, cluster) = region?;
-            writeln!(
-                io.err,
-                "restoring {} of {}",
-                printable(backup.name()),
-                printable(&summary.source())
-            )?;
-            if let Some(rival) = rival {
-                let harm = Harm::Loss.of(format!(
-                    "another cluster or a copy has written {rival} to the same place; if you want that backup, name it"
-                ));
-                consent.check(&[harm], "restored", io)?;
-            }
-            match new_name {
-                Some(new) => {
-                    let options = RestoreAs {
-                        name: namespace,
-                        new,
-                        region: &cluster.region,
-                        is_own: cluster.cluster_id == summary.cluster_id,
-                        at: at.as_ref().map(|at| at.time),
-                        rehome: *rehome,
-                        consent,
-                    };
-                    restore_namespace(&client, &backup, &summary, &options, io).await?;
-                    if let Some((at, rebuilt)) = at.as_ref().zip(rebuilt.as_ref()) {
-                        at.note_grants(rebuilt, new, io)?;
-                    }
-                }
-                None => {
-                    return restore_region(&client, &backup, &summary, *rehome, consent, io).await;
-                }
-            }
+            return Box::pin(restore.run(io)).await;
         }
         BackupCommand::Status { .. } => {
             let reply = connection.admin(io).await?.list_regions().await?;

@@ -1,5 +1,6 @@
 //! `erase`.
 
+mod copies;
 mod show;
 
 use std::{io::Write, time::Duration};
@@ -25,7 +26,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// It removes all that was written to the keys until now, also in a region that is away, and keeps
 /// later writes. It cannot be undone. The command waits until every region has finished, for an
-/// hour or --timeout, and names the backups that may still have the values.
+/// hour or --timeout, and names the backups that may still have the values. It also erases the keys in the
+/// copies of the namespace that `backup restore --as` has created.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -89,6 +91,10 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
             &mut io.out,
         )?);
     }
+    let copies = match args.status {
+        Some(_) => Vec::new(),
+        None => copies::copies_of(&admin, namespace).await?,
+    };
     if let Selection::Prefix(prefix) = &selection {
         if args.dry_run {
             return delete_prefix::list(keys.delete_prefix(prefix.clone()), connection, io)
@@ -96,14 +102,18 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
                 .map(drop);
         }
         let prefix = encoding.show(prefix);
-        let effect =
-            format!("erases all keys of `{namespace}` that begin with {prefix} in every region");
+        let in_copies =
+            String::from_iter(copies.iter().map(|copy| format!(" and its copy `{copy}`")));
+        let effect = format!(
+            "erases all keys of `{namespace}`{in_copies} that begin with {prefix} in every region"
+        );
         confirm_named(&effect, args.yes, "erased", io)?;
     }
     let id = match &args.status {
         Some(id) => id.clone(),
-        None => begin(&admin, (namespace, selection), &waiting, io).await?,
+        None => begin(&admin, (namespace, selection.clone()), &waiting, io).await?,
     };
+    let in_copies = copies::erase_in(&admin, copies, &selection, &waiting, io).await?;
     let status = loop {
         let status = admin.erasure_status(namespace, &id).await?;
         if args.no_wait {
@@ -121,8 +131,11 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
         state => state != ErasureState::Finished && !is_finished(&status),
     });
     let names = Vec::from_iter(running.map(|it| &*it.region)).join(", ");
-    if args.no_wait || (is_finished(&status) && names.is_empty()) {
+    if args.no_wait {
         return Ok(());
+    }
+    if is_finished(&status) && names.is_empty() {
+        return copies::wait_for(&admin, &in_copies, &waiting).await;
     }
     Err(Failure::Unreachable(format!(
         "the erasure has not finished in {names}, and continues: follow it with `tombolo erase --status {id} -n \

@@ -159,6 +159,15 @@ async fn back_up_around(
     place: &Path,
     meanwhile: impl Future<Output = ()>,
 ) -> String {
+    back_up_with_exit(cluster, place, meanwhile, Exit::Ok).await
+}
+
+async fn back_up_with_exit(
+    cluster: &Cluster,
+    place: &Path,
+    meanwhile: impl Future<Output = ()>,
+    expected: Exit,
+) -> String {
     let files = TempDir::new().unwrap();
     let log = files.path().join("log");
     let reported = || std::fs::read_to_string(&log).unwrap_or_default();
@@ -169,7 +178,7 @@ async fn back_up_around(
     });
     in_time("the first shard is stored", stored).await;
     Box::pin(meanwhile).await;
-    assert_eq!(in_time("the backup ends", backup).await, Exit::Ok, "{}", reported());
+    assert_eq!(in_time("the backup ends", backup).await, expected, "{}", reported());
     reported()
 }
 
@@ -298,7 +307,7 @@ async fn a_shard_without_new_transfers_is_read_again_after_a_move_or_a_split() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_interrupted_backup_continues_unless_its_shards_lack_a_later_commit() {
+async fn an_interrupted_backup_is_not_completed_with_later_data() {
     let (cluster, _, accounts) = start().await;
     let (names, place) = (one_in_each_shard(&cluster), TempDir::new().unwrap());
     let create = async || {
@@ -318,11 +327,6 @@ async fn an_interrupted_backup_continues_unless_its_shards_lack_a_later_commit()
     let first = create().await;
     interrupt(&first);
     transfer(&accounts, &names[2..], 10).await;
-    assert_eq!(create().await, first);
-    assert_eq!(restored_total(place.path()).await, 0);
-
-    interrupt(&first);
-    transfer(&accounts, &names[1..3], 100).await;
     assert_ne!(create().await, first);
     assert_eq!(restored_total(place.path()).await, 0);
 

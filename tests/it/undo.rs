@@ -1,5 +1,6 @@
 //! `tombolo undo` on clusters. The rules for single keys and commits are tested in `tombolo-archive`.
 
+mod choices;
 mod restores;
 
 use std::{

@@ -425,8 +425,16 @@ async fn a_backup_during_a_change_of_the_schema_has_the_earlier_one() {
     }
     backup.add_part(&mut index, &mut part).await.unwrap();
     backup.finish_shard(&index).await.unwrap();
-    // The command adds the other shard.
-    place.run("create", &[], &world.cluster, "us").await.reports();
+    let other = pb::ExportShardRequest { shard: 1 - shard, ..request };
+    let mut export = service.export_shard(other).await.unwrap().into_inner();
+    let mut index = ShardIndex { shard: other.shard, ..Default::default() };
+    while let Some(message) = export.message().await.unwrap() {
+        index.count(&message).unwrap();
+        part.add(&message);
+    }
+    backup.add_part(&mut index, &mut part).await.unwrap();
+    backup.finish_shard(&index).await.unwrap();
+    backup.finish("test").await.unwrap();
     world.stop().await;
 
     let restored = Cluster::start(&[("us", 1)], SHARDS).await;

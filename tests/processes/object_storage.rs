@@ -206,7 +206,7 @@ async fn an_object_storage_keeps_the_newest_backups_and_each_can_be_restored() {
 }
 
 #[tokio::test]
-async fn a_killed_backup_uploads_only_what_lacks() {
+async fn a_killed_backup_is_not_listed_and_its_repeat_is_complete() {
     let (data, storage) = (TempDir::new().expect("a directory"), Storage::start().await);
     let old = start(&data).await;
     // The first object, the part and the index of a shard, and the part of another one.
@@ -218,12 +218,6 @@ async fn a_killed_backup_uploads_only_what_lacks() {
 
     storage.limit_writes(None);
     storage.succeeds(&["create", PLACE], &old).await;
-    let written = storage.written();
-    let (first, second) = written.split_at(4);
-    let complete = first[2].strip_suffix("/index").expect("an index");
-    assert!(!second.iter().any(|object| object.starts_with(complete)), "{written:#?}");
-    // The part and the index of two shards, and the last object.
-    assert_eq!(second.len(), 5, "{written:#?}");
     assert_eq!(storage.backups(&old).await.len(), 1);
     storage.succeeds(&["verify", PLACE], &old).await;
 }

@@ -300,30 +300,6 @@ mod slow {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_interrupted_backup_keeps_a_stored_parent_and_continues_with_children() {
-        let old = start(2).await;
-        fill(&old.client("us").await, "default").await;
-        let (stored, (place, first)) = (old.data_shards()[0].0, back_up(&old).await);
-        // As if the command had ended in the last shard, which is the catalog's.
-        let (folder, last) = (place.path().join(first["name"].as_str().unwrap()), 1 - stored);
-        for file in ["backup.json".to_owned(), format!("shard-{last:04}/index")] {
-            std::fs::remove_file(folder.join(file)).unwrap();
-        }
-        old.split(4).await;
-
-        let manifest = old.command("us", "backup create -o json").arg(place.path()).await.json();
-        assert_eq!(manifest["name"], first["name"]);
-        assert_eq!(manifest["shardIds"], json!([stored, 2 + 2 * last, 3 + 2 * last]));
-        let expected = roots(&old);
-        old.stop().await;
-
-        let new = start(2).await;
-        new.command("us", "backup restore").arg(place.path()).await.succeeds();
-        assert_eq!(roots(&new), expected);
-        new.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_restore_divides_conflicts_and_their_marks_among_the_children() {
         let (old, us, eu) = Cluster::start_pair(1).await;
         old.wait_for_newest_level().await;

@@ -23,7 +23,7 @@ pub(super) struct Create<'a> {
     pub(super) recipients: Recipients,
     pub(super) from_survivors: bool,
     pub(super) keep: Option<u32>,
-    /// When the backup's chain began. An interrupted backup is continued only if it began later.
+    /// When the backup's chain began.
     pub(super) not_before: Option<SystemTime>,
     /// `None` if the command has passed the gate before.
     pub(super) consent: Option<&'a Consent>,
@@ -85,14 +85,15 @@ impl Create<'_> {
         if let Some(time) = self.not_before.filter(|&time| target.now() < time) {
             target.set_time(time);
         }
-        let mut backup = match self.not_before {
-            Some(time) => Backup::begin_after(target, begin, time).await?,
-            None => Backup::begin(target, begin).await?,
+        let mut backup = Backup::begin(target, begin).await?;
+        let stored = match self.from_survivors {
+            true => store_shards(client, &mut backup, map, None, io).await,
+            false => store_at_one_cut(client, &mut backup, &map, io).await,
         };
-        match self.from_survivors {
-            true => store_shards(client, &mut backup, map, None, io).await?,
-            false => store_at_one_cut(client, (target, &mut backup), &map, io).await?,
+        if stored.is_err() {
+            backup.abandon().await;
         }
+        stored?;
         let summary = backup.finish(VERSION).await?;
         let is_partial =
             !self.from_survivors && has_part_of_deleted(client, &backup, &summary).await?;

@@ -3,7 +3,7 @@
 use std::{io::Write, time::Duration};
 
 use tokio::time::{sleep, timeout};
-use tombolo_backup::{Backup, Cut, Target, delete_backup};
+use tombolo_backup::{Backup, Cut};
 use tombolo_client::{Client, Code, proto::PinRegionResponse};
 use tombolo_core::split::ShardMap;
 use tombolo_text::printable;
@@ -18,32 +18,22 @@ const CUTS: u32 = 8;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Stores the shards that the backup lacks. Replaces it by a new one if those that it has belong to a lost cut.
+/// Stores all shards. Replaces the backup by a new one if its cut is lost.
 pub(super) async fn store_at_one_cut(
     client: &Client,
-    (target, backup): (&Target, &mut Backup<'_>),
+    backup: &mut Backup<'_>,
     map: &ShardMap,
     io: &mut Io,
 ) -> Result<(), Failure> {
     for round in 0..CUTS {
-        let mut cut = pin(client, map).await?;
-        if !backup.continue_at(cut.clone()).await? {
-            keep(client, &cut, true).await;
-            let name = printable(backup.name()).into_owned();
-            writeln!(
-                io.err,
-                "{name} may lack later commits over several shards; beginning a new backup"
-            )?;
-            // A backup has the writes up to the time in its name, so the pins must be later.
+        if round > 0 {
+            // The name of a backup is the time of its pins.
+            writeln!(io.err, "{} is given up; beginning a new backup", printable(backup.name()))?;
             let next = backup.begin_again().await?;
-            let abandoned = std::mem::replace(backup, next);
-            // Later rounds abandon this command's own work. If that cannot be deleted, `--keep` does so later.
-            if round > 0 {
-                let _ = delete_backup(target, abandoned.name()).await;
-            }
-            cut = pin(client, map).await?;
-            backup.continue_at(cut.clone()).await?;
+            std::mem::replace(backup, next).abandon().await;
         }
+        let cut = pin(client, map).await?;
+        backup.set_cut(cut.clone());
         let renewals = async {
             loop {
                 sleep(RENEWAL_INTERVAL).await;

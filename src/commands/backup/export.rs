@@ -15,7 +15,7 @@ use crate::io::Io;
 /// Exports of one shard. Each replica that moves, splits or fails can end one.
 const ATTEMPTS: u32 = 5;
 
-/// Stores the shards that the backup lacks, or their children, and the catalog last. Without a cut, it reads the
+/// Stores the shards, or their children, and the catalog last. Without a cut, it reads the
 /// surviving replicas.
 pub(super) async fn store_shards(
     client: &Client,
@@ -37,9 +37,7 @@ pub(super) async fn store_shards(
             lists_empty: true,
             ..Default::default()
         };
-        if backup.shard(shard).await?.is_some_and(|it| !it.catalog_only) {
-            number += map.leaves_of(id).len();
-        } else if !map.has_split(id)
+        if !map.has_split(id)
             && let Some(records) = store_shard(client, backup, request, io).await?
         {
             number += 1;
@@ -120,10 +118,8 @@ async fn store_parts(
 }
 
 fn incomplete(status: &Status) -> Failure {
-    let text = format!(
-        "the backup is incomplete: {}; repeat the command to continue",
-        printable(status.message())
-    );
+    let text =
+        format!("the backup is incomplete: {}; repeat the command", printable(status.message()));
     match status.code() {
         Code::PermissionDenied | Code::Unauthenticated => Failure::Denied(text),
         // A broken connection has this code, too, but no details from the server.

@@ -21,6 +21,7 @@ use self::{
 use super::{
     import_request, map_of_region,
     policies::{Destination, Policies, wait_for_level},
+    restore_command::Deviations,
     shard_of, verdict,
 };
 use crate::consent::Consent;
@@ -31,6 +32,7 @@ pub(super) async fn restore_region(
     client: &Client,
     backup: &Backup<'_>,
     summary: &Summary,
+    mut deviations: Deviations,
     rehome: bool,
     consent: &Consent,
     io: &mut Io,
@@ -48,7 +50,8 @@ pub(super) async fn restore_region(
         // Nothing is restored if a part is damaged.
         writeln!(io.err, "checking shard {shard} of the backup")?;
         let index = shard_of(backup, shard).await?;
-        let visit = |message: v1::ExportShardResponse| {
+        let visit = |mut message: v1::ExportShardResponse| {
+            deviations.amendments.apply(&mut message)?;
             if let Some(Body::Cut(cut)) = message.body {
                 policies.add(index.shard, &cut);
                 used.extend(incarnations(cut, region)?);
@@ -68,6 +71,7 @@ pub(super) async fn restore_region(
     verdict::note_partial_commits(summary, io)?;
     verdict::note_deleted(&contents, io)?;
     plan.harms.extend(verdict::lost_writes(summary).filter(|_| !has_peers));
+    plan.harms.extend(deviations.take_harms(None));
     consent.check(&plan.harms, "restored", io)?;
     let mut map = split_like(client, &stored, has_peers, io).await?;
     let mut before = send_to_all(client, &mut map, import_request).await?;
@@ -119,7 +123,7 @@ pub(super) async fn restore_region(
     }
     let import = Import { client, map: &map, incarnation, left_out: &plan.left_out };
     for (number, (shard, index)) in (1..).zip(&indexes) {
-        has_changed |= import.shard(backup, *shard, index).await?;
+        has_changed |= import.shard(backup, *shard, index, &mut deviations.amendments).await?;
         if has_changed {
             let records = counted(index.records, "record");
             let shards = counted(indexes.len(), "shard");
@@ -144,6 +148,9 @@ pub(super) async fn restore_region(
         })?;
     }
     let name = &local.name;
+    if has_changed {
+        deviations.report(None, io)?;
+    }
     for note in plan.notes.iter().filter(|_| has_changed) {
         writeln!(io.err, "{}", printable(note))?;
     }

@@ -10,14 +10,16 @@ use std::io::Write;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use tombolo_backup::{Backup, Contents, Restored, ShardIndex, Summary, Values, shard_order};
+use tombolo_backup::{
+    Amendments, Backup, Contents, Restored, ShardIndex, Summary, Values, shard_order,
+};
 use tombolo_client::{BulkWriter, Client, Code, FailedWrite, Keyspace, Operations, proto as v1};
 use tombolo_core::{Rule, erasure::ErasureSet};
 use tombolo_health::show::counted;
 use tombolo_text::Warning;
 
 use self::target::TargetNamespace;
-use super::{policies::missing_text, shard_of, verdict};
+use super::{policies::missing_text, restore_command::Deviations, shard_of, verdict};
 use crate::consent::{Consent, Harm};
 use crate::exit::Failure;
 use crate::io::Io;
@@ -48,8 +50,7 @@ pub(super) struct RestoreAs<'a> {
     pub(super) region: &'a str,
     /// Whether the backup is of that region's cluster.
     pub(super) is_own: bool,
-    /// The time that `--at` has named.
-    pub(super) at: Option<SystemTime>,
+    pub(super) may_list_erasures: bool,
     pub(super) rehome: bool,
     pub(super) consent: &'a Consent,
 }
@@ -59,22 +60,30 @@ pub(super) async fn restore_namespace(
     client: &Client,
     backup: &Backup<'_>,
     summary: &Summary,
+    mut deviations: Deviations,
     options: &RestoreAs<'_>,
     io: &mut Io,
 ) -> Result<(), Failure> {
     let (RestoreAs { name, new, .. }, mut contents) = (*options, Contents::default());
     writeln!(io.err, "checking the backup")?;
     for shard in shard_order(&summary.shard_map()) {
-        contents.read_shard(backup, &backup.complete_shard(shard).await?, |_| Ok(())).await?;
+        let visit = |mut message| deviations.amendments.apply(&mut message);
+        contents.read_shard(backup, &backup.complete_shard(shard).await?, visit).await?;
     }
     let missing = missing_text(summary, name);
     let Some(source) = contents.named(name) else {
-        let absent = || format!("the backup has no data of namespace `{name}`");
+        let absent = || {
+            format!(
+                "the backup has no data of namespace `{name}`; if it was deleted, restore an earlier time with --at, or \
+                 name an earlier backup"
+            )
+        };
         return Err(Failure::Absent(missing.unwrap_or_else(absent)));
     };
     let missing = missing
         .or_else(|| contents.is_partial(source).then(|| verdict::deleted_text(&contents, source)));
     let mut harms = Vec::from_iter(verdict::lost_writes(summary));
+    harms.extend(deviations.take_harms(Some(source.id)));
     if let Some(text) = &missing {
         harms.push(Harm::Loss.of(text));
     } else if contents.deleted().any(|deleted| deleted.id == source.id) {
@@ -84,38 +93,37 @@ pub(super) async fn restore_namespace(
     let definition = contents.definition(source).map_err(Failure::Other)?;
     let target =
         Box::pin(TargetNamespace::prepare(client, options, source, definition, harms, io)).await?;
-    let erasures = erasures_of(client, options, source.id, io).await?;
-    let begun = tombolo_backup::begun_at(backup.name()).unwrap_or(summary.completed());
-    let made = options.at.map_or([begun, summary.completed()], |time| [time; 2]);
+    if options.may_list_erasures {
+        deviations
+            .amendments
+            .add_erasures(source.id, erasures_of(client, options, source.id).await?);
+    }
     let patient = client.reconnect(|config| {
         // The region decides which values are too large.
         (config.max_message_bytes, config.attempt_timeout) = (usize::MAX, ATTEMPT_TIMEOUT);
     });
     let mut writer = NamespaceWriter::new(&patient.await?.namespace(new), &target, io);
-    let (shards, mut erased) = (summary.shard_map().leaves(), 0);
+    let shards = summary.shard_map().leaves();
     for (number, &shard) in (1..).zip(&shards) {
         writeln!(
             writer.io.err,
             "reading shard {shard} ({number} of {})",
             counted(shards.len(), "shard")
         )?;
-        let (index, mut values) = (
-            shard_of(backup, shard).await?,
-            Values::new(source.id).without(erasures.clone(), made),
-        );
+        let index = shard_of(backup, shard).await?;
+        let mut values = Values::new(source.id);
         if matches!(writer.rule, Rule::Map | Rule::Bounded) {
-            writer.write_shard(backup, &index, &mut values, Values::survey).await?;
+            // What the survey meets is counted when it is read.
+            let amendments = &mut deviations.amendments.clone();
+            writer.write_shard(backup, &index, amendments, &mut values, Values::survey).await?;
         }
-        let surveyed = values.erased;
-        writer.write_shard(backup, &index, &mut values, Values::read).await?;
-        erased += values.erased - surveyed;
+        let amendments = &mut deviations.amendments;
+        writer.write_shard(backup, &index, amendments, &mut values, Values::read).await?;
     }
     let inexact = writer.inexact;
     let (restored, failed) = writer.finish().await?;
     writeln!(io.err, "restored {} of `{name}` in `{new}`", counted(restored, "key"))?;
-    if erased > 0 {
-        writeln!(io.err, "left out {} that this cluster has erased", counted(erased, "value"))?;
-    }
+    deviations.report(Some(source.id), io)?;
     Box::pin(target.finish(client, io)).await?;
     if let Some(text) = missing {
         return Err(Failure::Other(format!("only some shards were restored: {text}")));
@@ -140,16 +148,10 @@ async fn erasures_of(
     client: &Client,
     options: &RestoreAs<'_>,
     id: u32,
-    io: &mut Io,
 ) -> Result<Vec<ErasureSet>, Failure> {
     let (by_id, mut all) = (options.is_own.then(|| format!("#{id}")), Vec::new());
     for name in by_id.as_deref().into_iter().chain([options.name, options.new]) {
         match client.admin().erasures(name).await {
-            Err(error) if error.code() == Code::PermissionDenied => {
-                let text = "without the grant `operate`, the restore cannot leave out erased keys";
-                writeln!(io.err, "{}", Warning::KnownLoss.of(text))?;
-                break;
-            }
             Err(error) if error.code() == Code::NotFound => {}
             erasures => all.push(erasures?.into_set()),
         }
@@ -192,12 +194,15 @@ impl<'a> NamespaceWriter<'a> {
         &mut self,
         backup: &Backup<'_>,
         index: &ShardIndex,
+        amendments: &mut Amendments,
         values: &mut Values,
         read: fn(&mut Values, v1::ExportShardResponse) -> Result<Vec<Restored>, String>,
     ) -> Result<(), Failure> {
         for number in 0..index.parts.len() {
             for message in backup.part(index, number).await? {
-                let found = read(values, message?).map_err(Failure::Usage)?;
+                let mut message = message?;
+                amendments.apply(&mut message).map_err(Failure::Other)?;
+                let found = read(values, message).map_err(Failure::Usage)?;
                 self.write_all(found).await?;
             }
         }

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tombolo_core::{
     key_hash::SHARDS_MAX, lock::fencing, members::RESTORED_INCARNATION_MIN, split::ShardMap,
 };
-use tombolo_text::Warning;
 
 use crate::layout::{listed_ids, map_of_indexes, shard_map, shard_order};
 use crate::part::PART_BYTES_MAX;
@@ -25,8 +24,8 @@ const ENCRYPTED_FORMAT: u32 = 2;
 const POLICIES_FORMAT: u32 = 3;
 /// The format of backups in which a shard has split. Only `backup.json` has it.
 const SPLIT_FORMAT: u32 = 4;
-/// An interrupted backup is continued for this long. Its first shards get older all the time.
-const CONTINUED_MAX: Duration = Duration::from_secs(3600);
+/// A place that takes longer to answer may be why a backup has failed.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backups that begin in such an interval would have the same name.
 const NAME_INTERVAL: Duration = Duration::from_secs(1);
 /// Names that a new backup tries, and incarnations that a restore tries.
@@ -67,20 +66,12 @@ impl Begin {
 
     /// Whether both are of the same servers with the same past.
     pub fn is_of_same_region(&self, other: &Self) -> bool {
-        self.fits(Self {
-            format: self.format,
-            recipients: self.recipients.clone(),
-            ..other.clone()
-        })
-    }
-
-    /// Whether a command that would begin like this can add to the backup that began like `stored`.
-    fn fits(&self, stored: Self) -> bool {
         self.instance
             .as_ref()
-            .zip(stored.instance.as_ref())
+            .zip(other.instance.as_ref())
             .is_none_or(|(own, other)| own.is_same(other))
-            && *self == Self { instance: self.instance.clone(), ..stored }
+            && (&self.cluster_id, &self.region, self.shards)
+                == (&other.cluster_id, &other.region, other.shards)
     }
 }
 
@@ -172,45 +163,20 @@ impl<'a> Backup<'a> {
         Self { target, name, attempt, recipients, identities: None, cut: None }
     }
 
-    /// Continues the latest backup of the region if it is incomplete and undamaged, or begins a new one.
-    ///
-    /// # Errors
-    /// If the target cannot be used.
-    pub async fn begin(target: &'a Target, begin: Begin) -> Result<Self, BackupError> {
-        Self::begin_after(target, begin, SystemTime::UNIX_EPOCH).await
-    }
-
-    /// Like [`begin`](Self::begin), but continues only a backup that began after a time.
-    ///
-    /// # Errors
-    /// If the target cannot be used.
-    pub async fn begin_after(
-        target: &'a Target,
-        begin: Begin,
-        time: SystemTime,
-    ) -> Result<Self, BackupError> {
-        if let Some(name) = target.folders().await?.pop().filter(|name| Some(time) < begun_at(name))
-        {
-            let latest = Self::new(target, name);
-            let age =
-                begun_at(&latest.name).and_then(|begun| target.now().duration_since(begun).ok());
-            if age.is_some_and(|age| age < CONTINUED_MAX) && latest.can_continue(&begin).await? {
-                return Ok(Self { recipients: begin.recipients, ..latest });
-            }
-        }
-        Self::begin_new(target, begin).await
-    }
-
     /// Begins a new backup like this one.
     ///
     /// # Errors
     /// If the target cannot be used.
     pub async fn begin_again(&self) -> Result<Self, BackupError> {
         let begin = self.read(BEGIN).await?.ok_or_else(|| self.missing(BEGIN))?;
-        Self::begin_new(self.target, begin).await
+        Self::begin(self.target, begin).await
     }
 
-    async fn begin_new(target: &'a Target, begin: Begin) -> Result<Self, BackupError> {
+    /// Begins a backup. An interrupted one is never continued: its other shards would be newer than its name says.
+    ///
+    /// # Errors
+    /// If the target cannot be used.
+    pub async fn begin(target: &'a Target, begin: Begin) -> Result<Self, BackupError> {
         for _ in 0..ATTEMPTS {
             let time = humantime::format_rfc3339_seconds(target.now()).to_string();
             let backup = Self::new(target, time.replace(':', "-"));
@@ -224,39 +190,20 @@ impl<'a> Backup<'a> {
         Err(taken(target, "names"))
     }
 
-    /// Sets the cut that all shards must belong to. Returns whether those with an index do.
-    ///
-    /// # Errors
-    /// If an index cannot be read.
-    pub async fn continue_at(&mut self, cut: Cut) -> Result<bool, BackupError> {
+    /// Deletes an incomplete backup, if the place lets it. Otherwise, that is left to [`delete_old`](crate::delete_old).
+    pub async fn abandon(&self) {
+        if let Ok(Ok(false)) = tokio::time::timeout(PROBE_TIMEOUT, self.has(SUMMARY)).await {
+            let _ = crate::delete_backup(self.target, &self.name).await;
+        }
+    }
+
+    /// Sets the cut that all shards must belong to.
+    pub fn set_cut(&mut self, cut: Cut) {
         self.cut = Some(cut);
-        Ok(self.is_at_cut(&self.indexes().await?))
     }
 
     fn is_at_cut(&self, indexes: &[ShardIndex]) -> bool {
         self.cut.as_ref().is_none_or(|cut| indexes.iter().all(|it| cut.includes(it)))
-    }
-
-    /// Whether the backup is incomplete, began like `begin`, and is undamaged.
-    ///
-    /// A damaged shard is not written again: the place may forbid replacing its index, and the catalog
-    /// must be read after it (see [`shard_order`]).
-    async fn can_continue(&self, begin: &Begin) -> Result<bool, BackupError> {
-        let checked = async {
-            if self.has(SUMMARY).await?
-                || !self.read(BEGIN).await?.is_some_and(|stored| begin.fits(stored))
-            {
-                return Ok(false);
-            }
-            self.check_parts(&self.indexes().await?).await.map(|()| true)
-        };
-        match checked.await {
-            Err(error @ BackupError::Damaged { .. }) => {
-                self.target.note(&Warning::Retry.of(format!("{error}; beginning a new backup")));
-                Ok(false)
-            }
-            result => result,
-        }
     }
 
     /// The indexes that were written so far.
@@ -632,7 +579,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_interrupted_backup_continues_and_a_complete_one_does_not_change() {
+    async fn an_incomplete_backup_is_not_opened_and_a_complete_one_does_not_change() {
         let directory = tempfile::tempdir().unwrap();
         let target = Target::open(directory.path().to_str().unwrap()).unwrap();
         let none = Recipients::default();
@@ -641,15 +588,12 @@ mod tests {
         first.finish_shard(&index).await.unwrap();
         assert!(Backup::open(&target, None).await.is_err(), "it is incomplete");
 
-        let again = Backup::begin(&target, Begin::new("c", "us", 2, &none)).await.unwrap();
-        assert_eq!(again.name(), first.name());
-        assert_eq!(again.shard(0).await.unwrap(), Some(index));
-        assert_eq!(again.shard(1).await.unwrap(), None);
-        assert!(again.finish("1").await.is_err(), "a shard is missing");
+        assert!(first.finish("1").await.is_err(), "a shard is missing");
         let index = ShardIndex { shard: 1, records: 7, ..ShardIndex::default() };
-        again.finish_shard(&index).await.unwrap();
-        assert_eq!(again.finish("1").await.unwrap().records, 12);
-        assert_eq!(again.finish("2").await.unwrap().version, "1", "it was complete");
+        first.finish_shard(&index).await.unwrap();
+        assert_eq!(first.finish("1").await.unwrap().records, 12);
+        assert_eq!(first.finish("2").await.unwrap().version, "1", "it was complete");
+        first.abandon().await;
 
         let other = Backup::begin(&target, Begin::new("c", "eu", 2, &none)).await.unwrap();
         assert_ne!(other.name(), first.name());
@@ -664,7 +608,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_backup_with_a_lost_or_shortened_part_is_neither_completed_nor_continued() {
+    async fn a_backup_with_a_lost_or_shortened_part_is_not_completed() {
         for (rest, problem) in [(None, "it is missing"), (Some("x"), "it has 1 bytes instead of")] {
             let (target, none) = (Target::in_memory(), Recipients::default());
             let backup = Backup::begin(&target, Begin::new("c", "us", 1, &none)).await.unwrap();
@@ -680,8 +624,8 @@ mod tests {
             let error = backup.finish("1").await.unwrap_err().to_string();
             assert!(error.starts_with(&format!("{object}: {problem}")), "{error}");
             assert!(Backup::open(&target, None).await.is_err(), "it is incomplete");
-            let again = Backup::begin(&target, Begin::new("c", "us", 1, &none)).await.unwrap();
-            assert_ne!(again.name(), backup.name());
+            backup.abandon().await;
+            assert_eq!(target.folders().await.unwrap(), [""; 0]);
         }
     }
 

@@ -1,9 +1,11 @@
 //! Which backup a command takes if its user names none. Other clusters, and copies, may write to the same place.
 
+use std::collections::BTreeSet;
+
 use tombolo_proto::v1::GetClusterResponse;
 
 use crate::backup::BEGIN;
-use crate::{Backup, BackupError, Begin, Listing, Summary, Target, complete_backups};
+use crate::{Backup, BackupError, Begin, Chain, Listing, Summary, Target, complete_backups};
 
 /// The newest backup that suits a region.
 #[derive(Debug)]
@@ -13,9 +15,11 @@ pub struct Choice {
     pub rival: Option<String>,
     /// The reason not to guess: the two clusters have written in turns, so neither has replaced the other.
     pub ambiguity: Option<BackupError>,
+    /// The region that is to be filled has made it while it was empty, and the place has nothing better.
+    pub is_of_empty_destination: bool,
 }
 
-/// Prefers the backups of the region's cluster, and passes over those of its copies.
+/// Prefers the backups of the region's cluster, and passes over those of its copies and of empty regions.
 ///
 /// # Errors
 /// If there is no backup, or if a newer one that may suit the region cannot be read.
@@ -23,7 +27,31 @@ pub async fn choose(
     target: &Target,
     region: Option<&GetClusterResponse>,
 ) -> Result<Choice, BackupError> {
-    let Listing { complete, unreadable } = complete_backups(target).await?;
+    choose_among(target, region, None).await
+}
+
+/// The same for a restore into `region`. If it `fills` the region, that is empty, whatever its follower archives.
+///
+/// # Errors
+/// As [`choose`].
+pub async fn choose_for_restore(
+    target: &Target,
+    region: &GetClusterResponse,
+    fills: bool,
+) -> Result<Choice, BackupError> {
+    choose_among(target, Some(region), fills.then_some(region)).await
+}
+
+async fn choose_among(
+    target: &Target,
+    region: Option<&GetClusterResponse>,
+    filled: Option<&GetClusterResponse>,
+) -> Result<Choice, BackupError> {
+    let Listing { mut complete, unreadable } = complete_backups(target).await?;
+    let used = regions_with_keys(target, &complete, filled).await?;
+    if !used.is_empty() {
+        complete.retain(|(_, summary)| used.contains(&founding_id(summary)));
+    }
     let mut suitable = Vec::from_iter(&complete);
     let own = region.filter(|region| {
         complete.iter().any(|(_, summary)| summary.cluster_id == region.cluster_id)
@@ -72,7 +100,59 @@ pub async fn choose(
         newest: describe(newest),
         other: describe(other),
     });
-    Ok(Choice { name: name.clone(), rival: rival.map(describe), ambiguity })
+    Ok(Choice {
+        name: name.clone(),
+        rival: rival.map(describe),
+        ambiguity,
+        is_of_empty_destination: used.is_empty() && is_made_by(summary, filled),
+    })
+}
+
+/// The founding ids of the regions whose backups, or the changes after them, may have keys. A timer or a follower that
+/// starts together with a new region makes backups without any.
+async fn regions_with_keys(
+    target: &Target,
+    backups: &[(String, Summary)],
+    filled: Option<&GetClusterResponse>,
+) -> Result<BTreeSet<Option<String>>, BackupError> {
+    let mut used = BTreeSet::new();
+    let mut keyless = Vec::new();
+    for (name, summary) in backups.iter().rev() {
+        if used.contains(&founding_id(summary)) || may_have_keys(target, name, summary).await {
+            used.insert(founding_id(summary));
+        } else if !is_made_by(summary, filled) {
+            keyless.push((name, founding_id(summary)));
+        }
+    }
+    keyless.retain(|(_, id)| !used.contains(id));
+    if !keyless.is_empty() {
+        let chains = Chain::all(target).await?;
+        keyless.retain(|(name, _)| chains.iter().any(|chain| chain.base.as_ref() == Some(*name)));
+    }
+    used.extend(keyless.into_iter().map(|(_, id)| id));
+    Ok(used)
+}
+
+/// Backups without an instance list no namespaces.
+async fn may_have_keys(target: &Target, name: &str, summary: &Summary) -> bool {
+    let backup = Backup::new(target, name.to_owned());
+    for shard in summary.shard_map().leaves() {
+        let index = backup.complete_shard(shard.0.into()).await;
+        if summary.instance.is_none() || !index.is_ok_and(|index| index.namespaces.is_empty()) {
+            return true;
+        }
+    }
+    false
+}
+
+fn founding_id(summary: &Summary) -> Option<String> {
+    summary.instance.as_ref().map(|instance| instance.founding_id.clone())
+}
+
+fn is_made_by(summary: &Summary, region: Option<&GetClusterResponse>) -> bool {
+    region.is_some_and(|region| {
+        summary.has_names(&region.cluster_id, &region.region) && !summary.is_of_namesake(region)
+    })
 }
 
 fn describe(backup: &(String, Summary)) -> String {

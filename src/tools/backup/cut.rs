@@ -76,13 +76,12 @@ mod tests {
     async fn a_backup_is_not_completed_if_another_command_has_added_a_shard_of_another_cut() {
         let (target, none) = (Target::in_memory(), Recipients::default());
         let mut backup = Backup::begin(&target, Begin::new("c", "us", 1, &none)).await.unwrap();
-        assert!(backup.continue_at(cut(&[(1, 4), (2, 4)])).await.unwrap());
+        backup.set_cut(cut(&[(1, 4), (2, 4)]));
         for stored in [index(1, 4), index(2, 5), ShardIndex { catalog_only: true, ..index(0, 0) }] {
             backup.finish_shard(&stored).await.unwrap();
         }
         let error = backup.finish("1").await.unwrap_err();
         assert!(matches!(error, BackupError::Mixed(_)), "{error}");
-        assert!(!backup.continue_at(cut(&[(1, 5), (2, 5)])).await.unwrap());
         let next = backup.begin_again().await.unwrap();
         assert!(backup.name() < next.name());
     }

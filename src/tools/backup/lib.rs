@@ -13,8 +13,7 @@
 //! A place may also have the changes that follow a backup ([`Chain`]), and the plans of undos ([`Plans`]).
 //!
 //! Invariants:
-//! * An object of a backup is never changed. A backup that was interrupted continues with the shards that have no
-//!   index yet. If it has lost a part, a new one begins.
+//! * An object of a backup is never changed. A backup that was interrupted is never completed.
 //! * The shards of a complete backup belong to one [`Cut`], unless they were read without a majority.
 //! * A backup has all its parts, and is durable, before `backup.json` is written.
 //! * A backup of a cluster that uses policies has a format that earlier versions refuse, because they
@@ -25,6 +24,7 @@
 //! Not here: how a region reads and restores its data (`tombolo-service`), and the commands
 //! (`tombolo-commands`).
 
+mod amendments;
 mod backup;
 mod bucket;
 mod chain;
@@ -43,6 +43,7 @@ mod memory;
 mod part;
 mod place;
 mod plans;
+mod removals;
 mod retention;
 mod store;
 mod target;
@@ -51,9 +52,10 @@ mod verify;
 
 use std::path::PathBuf;
 
+pub use amendments::{Amended, Amendments};
 pub use backup::{Backup, Begin, Summary, begun_at};
 pub use chain::{BaseObjects, Chain, Cursor, Extent, Horizon, ObjectSizes, Segment, SegmentIndex};
-pub use choice::{Choice, choose};
+pub use choice::{Choice, choose, choose_for_restore};
 pub use contents::{Contents, StoredNamespace};
 pub use cut::Cut;
 pub use definition::describe_policy;
@@ -63,6 +65,7 @@ pub use layout::{divide_items, shard_map, shard_order};
 pub use lineage::{History, Instance};
 pub use part::{PartReader, PartWriter};
 pub use plans::{PlanState, Plans, Step};
+pub use removals::Removals;
 pub use retention::{Listing, complete_backups, delete_backup, delete_old};
 pub use store::{Notes, StoreError};
 pub use target::Target;

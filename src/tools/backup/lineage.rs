@@ -100,6 +100,14 @@ impl Summary {
             && (self.region != other.region || self.may_be_of(other.instance.as_ref()))
     }
 
+    /// Whether this backup is of the same cluster as `earlier`, or of one that was restored from that time or a later one.
+    pub fn shares_past_with(&self, earlier: &Self) -> bool {
+        let histories = self.history.as_ref().zip(earlier.history.as_ref());
+        self.is_of_same_cluster(earlier)
+            || (self.cluster_id == earlier.cluster_id
+                && histories.is_some_and(|(own, past)| own.includes(past)))
+    }
+
     /// Whether `earlier` shows the past of the region that this backup shows.
     pub(crate) fn continues(&self, earlier: &Self) -> bool {
         self.has_names(&earlier.cluster_id, &earlier.region)

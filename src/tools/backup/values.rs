@@ -8,8 +8,7 @@ use tombolo_core::{
     bounded::Surplus,
     document::Nodes,
     element::{Element, Kind, user_key},
-    erasure::ErasureSet,
-    repair::{RecordDiff, SiblingDiff},
+    repair::RecordDiff,
     typed::{Assembly, Value},
 };
 use tombolo_proto::v1::{
@@ -65,22 +64,11 @@ pub struct Values {
     document: Option<(Bytes, Nodes)>,
     /// The rule of the namespace; `None` until its data begins.
     rule: Option<Rule>,
-    erasures: Vec<ErasureSet>,
-    /// When the backup began, and when it was complete, in milliseconds since the Unix epoch.
-    made: (u64, u64),
-    /// The number of values that were left out, because they have been erased since.
-    pub erased: u64,
 }
 
 impl Values {
     pub fn new(namespace: u32) -> Self {
         Self { namespace, ..Self::default() }
-    }
-
-    /// Leaves out the values that these erasures have removed, from a backup that was made between two times.
-    #[must_use]
-    pub fn without(self, erasures: Vec<ErasureSet>, made: [SystemTime; 2]) -> Self {
-        Self { erasures, made: made.map(millis).into(), ..self }
     }
 
     /// Looks for fields with several types, and for duplicated restocks. Returns only differences.
@@ -146,21 +134,7 @@ impl Values {
             Some(Body::Items(items)) => {
                 let Some((rule, frontier)) = &self.cut else { return Ok(Vec::new()) };
                 let decode = |encoded| {
-                    let mut diff = RecordDiff::from_bytes(encoded).map_err(|it| it.to_string())?;
-                    let key = user_key(*rule, &diff.key);
-                    if let Some(until) =
-                        self.erasures.iter().filter_map(|set| set.erased_until(&key)).max()
-                    {
-                        diff.siblings.retain(|sibling| match sibling {
-                            SiblingDiff::Whole(held)
-                                if credible(held.time, self.made) <= until.physical_ms() =>
-                            {
-                                self.erased += u64::from(held.content.is_present());
-                                false
-                            }
-                            _ => true,
-                        });
-                    }
+                    let diff = RecordDiff::from_bytes(encoded).map_err(|it| it.to_string())?;
                     restore(&diff, frontier, *rule).map(|record| (diff.key, record))
                 };
                 return items.records.into_iter().map(decode).collect();
@@ -222,18 +196,13 @@ impl Values {
     }
 }
 
-/// A time after the backup is of a clock that was ahead, so the value may be older than the backup.
-const fn credible(time: HybridTime, (begun, completed): (u64, u64)) -> u64 {
-    if completed < time.physical_ms() { begun } else { time.physical_ms() }
-}
-
 /// Milliseconds since the Unix epoch, limited to the range of a [`HybridTime`].
 pub fn millis(time: SystemTime) -> u64 {
     let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX).min(HybridTime::MAX.physical_ms())
 }
 
-fn now() -> HybridTime {
+pub(crate) fn now() -> HybridTime {
     HybridTime::new(millis(SystemTime::now()), 0).unwrap_or(HybridTime::MAX)
 }
 

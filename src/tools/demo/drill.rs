@@ -5,7 +5,7 @@
 //! acknowledged write is lost. If the repair added nodes, the drill kills another one first. Without
 //! the repair, the check fails: `--skip-repair` shows it.
 //!
-//! Modules: `region_loss`, `majority_loss`, `failover`, `disk_full`, `scale_out`, `split` and `upgrade_rollback` are the
+//! Modules: `region_loss`, `majority_loss`, `failover`, `disk_full`, `restore`, `scale_out`, `split` and `upgrade_rollback` are the
 //! drills of those names; the others are here.
 //!
 //! Not here: the guarantees of the database under faults (`tour`).
@@ -14,6 +14,7 @@ mod disk_full;
 mod failover;
 mod majority_loss;
 mod region_loss;
+mod restore;
 mod scale_out;
 mod split;
 mod upgrade_rollback;
@@ -79,7 +80,7 @@ enum Drill {
     RegionLoss,
     /// The home of a namespace is cut off, and another region takes over
     Failover,
-    /// All nodes are lost, and a backup is restored
+    /// All nodes are lost, and the continuous backup is restored
     Restore,
     /// A disk is full, and the region refuses writes until there is free space
     DiskFull,
@@ -198,29 +199,6 @@ impl Rehearsal<'_> {
             self.wait_for_voters().await?;
         }
         self.survive_loss(load, "b", &["a", "c"]).await
-    }
-
-    async fn restore(&mut self) -> anyhow::Result<String> {
-        self.start("a", free_ports(1)?, None).await?;
-        let before = region_loss::write(&self.keys(&["a"]).await?, "before").await?;
-        let place = self.root.join("backups").display().to_string();
-        self.run(&["backup", "create", &place]).await?;
-        self.run(&["backup", "verify", &place]).await?;
-        let after = region_loss::write(&self.keys(&["a"]).await?, "after").await?;
-        self.kill("a", "all nodes are lost").await?;
-        self.nodes.clear();
-        self.start("b", free_ports(1)?, None).await?;
-        if !self.skips_repair {
-            self.run(&["backup", "restore", &place]).await?;
-        }
-        let keys = self.keys(&["b"]).await?;
-        check(&keys, &before).await?;
-        Ok(format!(
-            "all {} writes before the backup are there; {} of the {} after it are lost",
-            before.len(),
-            missing(&keys, &after).await?.len(),
-            after.len()
-        ))
     }
 
     async fn start_three(&mut self) -> anyhow::Result<()> {

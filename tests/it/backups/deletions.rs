@@ -37,14 +37,14 @@ async fn a_part_of_a_deleted_namespace_is_never_a_success() {
     let ((cluster, client, accounts), place) = (start().await, TempDir::new().unwrap());
     transfer(&accounts, &one_in_each_shard(&cluster), 1).await;
     let run = |line: &str| cluster.command("us", line).arg(place.path());
-    let folder =
-        place.path().join(run("backup create -o json").await.json()["name"].as_str().unwrap());
-    // As if the command had ended before the last shard.
-    for file in ["backup.json", &format!("shard-{:04}/index", cluster.catalog_shard().0)] {
-        std::fs::remove_file(folder.join(file)).unwrap();
-    }
-    client.admin().delete_namespace("accounts", None).await.unwrap();
-    for line in ["backup create", "backup verify", "backup restore -n accounts --as old --yes"] {
+    // The split ends the snapshots of the other shards.
+    let meanwhile = async {
+        client.admin().delete_namespace("accounts", None).await.unwrap();
+        cluster.split(2 * SHARDS).await;
+    };
+    let reported = back_up_with_exit(&cluster, place.path(), meanwhile, Exit::Other).await;
+    assert!(reported.contains("may have only some"), "{reported}");
+    for line in ["backup verify", "backup restore -n accounts --as old --yes"] {
         run(line).await.fails(1, "may have only some");
     }
     run("backup restore -n accounts --as other").await.fails(4, "may have only some");

@@ -130,8 +130,7 @@ async fn a_backup_that_loses_a_part_fails_and_its_repeat_needs_no_deletion() {
         "DeleteObject" | "DeleteObjects" => Err(s3_error!(AccessDenied)),
         _ => Ok(()),
     }));
-    let errors = storage.command(&create, &server).await.reports();
-    assert!(errors.contains("it is missing; beginning a new backup"), "{errors}");
+    storage.succeeds(&create, &server).await;
     assert_eq!(storage.backups(&server).await.len(), 2);
     storage.succeeds(&["verify", PLACE], &server).await;
 }

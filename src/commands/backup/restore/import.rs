@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tombolo_backup::{Backup, ShardIndex, divide_items};
+use tombolo_backup::{Amendments, Backup, ShardIndex, divide_items};
 use tombolo_client::{
     Client,
     proto::{self as v1, export_shard_response::Body},
@@ -37,11 +37,14 @@ impl Import<'_> {
         backup: &Backup<'_>,
         source: ShardId,
         index: &ShardIndex,
+        amendments: &mut Amendments,
     ) -> Result<bool, Failure> {
         let (mut namespace, mut has_changed) = (Namespace::default(), false);
         for number in 0..index.parts.len() {
             for message in backup.part(index, number).await? {
-                match message?.body {
+                let mut message = message?;
+                amendments.apply(&mut message).map_err(Failure::Other)?;
+                match message.body {
                     Some(Body::Cut(cut)) => {
                         self.complete(&namespace).await?;
                         namespace = self.begin(self.targets(source, index, &cut), cut).await?;

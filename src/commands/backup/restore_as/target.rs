@@ -7,7 +7,10 @@ use std::io::Write;
 
 use tombolo_backup::StoredNamespace;
 use tombolo_client::{Client, Error, proto as v1};
-use tombolo_core::Rule;
+use tombolo_core::{
+    Rule,
+    policy::{COPY_LABEL, copy_label_of},
+};
 
 use super::RestoreAs;
 use crate::backup::{TIMEOUT, policies::check_copy};
@@ -121,16 +124,46 @@ async fn create(
         }
     }
     consent.check(&harms, "restored", io)?;
-    let first =
-        v1::Namespace { policy: wanted.policy.as_ref().and_then(placement), ..wanted.clone() };
-    let advice = match first.policy.is_some() && !rehome {
+    let placed = wanted.policy.as_ref().and_then(placement);
+    let advice = match placed.is_some() && !rehome {
         true => "; --rehome would make this region its only holder and home",
         false => "",
     };
     let place = format!("cannot create `{new}` like `{name}` in the backup{advice}");
-    client.admin().create(first, 0).await.map_err(|error| Failure::Client { place, error })?;
+    let labels = copy_labels(name, new, wanted.policy.as_mut());
+    let mut first = v1::Namespace { policy: placed, ..wanted.clone() };
+    let unlabelled = first.clone();
+    if !labels.is_empty() {
+        let regions = Some(v1::Holders { all: true, names: Vec::new() });
+        let policy =
+            first.policy.get_or_insert(v1::NamespacePolicy { regions, ..Default::default() });
+        policy.labels.extend(labels);
+    }
+    let created = match client.admin().create(first, 0).await {
+        // A cluster that knows no policies knows no erasures either.
+        Err(error) if error.reason() == Some("UPGRADE_NEEDED") && wanted.policy.is_none() => {
+            client.admin().create(unlabelled, 0).await
+        }
+        created => created,
+    };
+    created.map_err(|error| Failure::Client { place, error })?;
     writeln!(io.err, "created namespace `{new}` with the rule of `{name}`")?;
     Ok(wanted.policy.is_some().then_some(wanted))
+}
+
+/// The label that marks `new` as a copy, which this also gives to its `policy`. The copy of a copy names the original.
+fn copy_labels(
+    name: &str,
+    new: &str,
+    policy: Option<&mut v1::NamespacePolicy>,
+) -> Vec<(String, String)> {
+    let mut none = v1::NamespacePolicy::default();
+    let labels = &mut policy.unwrap_or(&mut none).labels;
+    let original = labels.remove(COPY_LABEL).unwrap_or_else(|| copy_label_of(name).to_owned());
+    let added =
+        Vec::from_iter((original != copy_label_of(new)).then(|| (COPY_LABEL.to_owned(), original)));
+    labels.extend(added.clone());
+    added
 }
 
 /// Replaces the regions that a policy names.

@@ -27,9 +27,13 @@ fn name(day: u32) -> String {
     format!("2026-01-{day:02}T00-00-00Z")
 }
 
-async fn begin<'a>(target: &'a Target, region: &GetClusterResponse) -> Backup<'a> {
+fn begin_of(region: &GetClusterResponse) -> Begin {
     let begin = Begin::new(&region.cluster_id, "us", 1, &Recipients::default());
-    Backup::begin(target, Begin { instance: Instance::of(region), ..begin }).await.unwrap()
+    Begin { instance: Instance::of(region), ..begin }
+}
+
+async fn begin<'a>(target: &'a Target, region: &GetClusterResponse) -> Backup<'a> {
+    Backup::begin(target, begin_of(region)).await.unwrap()
 }
 
 /// Makes the backup of a day. Its catalog has one write of each of these processes.
@@ -85,23 +89,40 @@ async fn a_copy_of_the_disks_keeps_the_backups_that_its_original_has_made_since(
     assert_eq!(delete_old(&target, &latest, 1, SystemTime::now()).await.unwrap(), [first.0]);
 }
 
-#[tokio::test]
-async fn only_the_same_servers_continue_a_backup() {
+#[test]
+fn only_the_same_servers_are_the_same_region() {
     let shop = region("shop", 1);
     let nodes = vec![Node { client_address: "clone:7101".to_owned(), ..Default::default() }];
-    let (cloned, recovered) = (
-        GetClusterResponse { nodes, ..shop.clone() },
-        GetClusterResponse { incarnation: 2, ..shop.clone() },
-    );
+    let cloned = GetClusterResponse { nodes, ..shop.clone() };
+    let recovered = GetClusterResponse { incarnation: 2, ..shop.clone() };
     for (second, is_same) in
         [(&shop, true), (&cloned, false), (&recovered, false), (&region("shop", 2), false)]
     {
-        let mut target = Target::in_memory();
-        target.set_time(begun_at(&name(1)).unwrap());
-        let first = begin(&target, &shop).await.name().to_owned();
-        target.set_time(begun_at("2026-01-01T00-30-00Z").unwrap());
-        assert_eq!(begin(&target, second).await.name() == first, is_same, "{second:?}");
+        assert_eq!(begin_of(&shop).is_of_same_region(&begin_of(second)), is_same, "{second:?}");
     }
+}
+
+#[tokio::test]
+async fn the_backups_of_an_empty_region_hide_no_others() {
+    let mut target = Target::in_memory();
+    let new = region("shop", 2);
+    let empty = create(&mut target, 2, &new, &[]).await;
+    assert!(choose_for_restore(&target, &new, true).await.unwrap().is_of_empty_destination);
+
+    target.set_time(begun_at(&name(1)).unwrap());
+    let real = begin(&target, &region("shop", 1)).await;
+    real.finish_shard(&ShardIndex { namespaces: [1].into(), ..Default::default() }).await.unwrap();
+    real.finish("1").await.unwrap();
+    for destination in [&new, &region("shop", 3)] {
+        let choice = choose_for_restore(&target, destination, true).await.unwrap();
+        assert_eq!((choice.name, choice.rival), (name(1), None));
+    }
+
+    // The changes after an empty backup may have keys, unless their region is the one to fill.
+    Chain::begin(&target, begin_of(&new), 1).await.unwrap().set_base(&empty.0).await.unwrap();
+    assert_eq!(choose_for_restore(&target, &new, true).await.unwrap().name, name(1));
+    assert_eq!(choose_for_restore(&target, &new, false).await.unwrap().name, empty.0);
+    assert!(choose_for_restore(&target, &region("shop", 3), true).await.unwrap().rival.is_some());
 }
 
 #[tokio::test]
@@ -119,10 +140,6 @@ async fn a_damaged_backup_affects_no_other_and_is_not_replaced_silently() {
     assert_eq!(delete_old(&target, &all[3], 2, SystemTime::now()).await.unwrap(), [&*all[0].0]);
     target.put(&format!("{}/{SUMMARY}", all[3].0), "").await.unwrap();
     assert!(matches!(choose(&target, Some(&shop)).await, Err(BackupError::Damaged { .. })));
-
-    target.put(&format!("{}/{BEGIN}", name(6)), "").await.unwrap();
-    target.set_time(begun_at("2026-01-06T00-01-00Z").unwrap());
-    assert_ne!(begin(&target, &shop).await.name(), name(6));
 }
 
 #[tokio::test]

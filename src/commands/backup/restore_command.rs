@@ -1,0 +1,183 @@
+//! `backup restore`: finds the state that the user means, and hands it to the restore of a region or of a namespace.
+
+use std::{
+    io::Write,
+    path::Path,
+    time::{Duration, SystemTime},
+};
+
+use tombolo_backup::{Amended, Amendments, Identities, Removals, begun_at};
+use tombolo_client::{Client, Code};
+use tombolo_health::show::counted;
+use tombolo_text::printable;
+
+use super::{
+    TIMEOUT,
+    at::{RestoreTime, note_grants, note_replay},
+    connect, open, open_target,
+    restore::restore_region,
+    restore_as::{RestoreAs, restore_namespace},
+    source::{Sources, Wanted},
+};
+use crate::connection::{Connection, DEFAULT_NAMESPACE};
+use crate::consent::{Consent, Consequence, Harm};
+use crate::exit::{Exit, Failure};
+use crate::io::Io;
+
+/// The options of the command.
+pub(super) struct RestoreCommand<'a> {
+    pub(super) place: &'a str,
+    pub(super) name: Option<&'a str>,
+    pub(super) new_namespace: Option<&'a str>,
+    pub(super) at: Option<RestoreTime>,
+    pub(super) without: &'a [String],
+    pub(super) revive_for: Option<Duration>,
+    pub(super) rehome: bool,
+    pub(super) identity: Option<&'a Path>,
+    pub(super) consent: &'a Consent,
+    pub(super) connection: &'a Connection,
+}
+
+/// How the restored data differs from the backup, and what the user must accept for that.
+pub(super) struct Deviations {
+    pub(super) amendments: Amendments,
+    pub(super) harms: Vec<Consequence>,
+    pub(super) revives: bool,
+}
+
+impl RestoreCommand<'_> {
+    pub(super) async fn run(&self, io: &mut Io) -> Result<Exit, Failure> {
+        let Self { connection, consent, rehome, new_namespace, .. } = *self;
+        if new_namespace.is_none() && connection.namespace.is_some() {
+            let text = "to restore only one namespace, name the new one with --as";
+            return Err(Failure::Usage(text.to_owned()));
+        }
+        let namespace = connection.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE);
+        let target = open_target(self.place, io)?;
+        let (client, cluster) = match connect(connection, Some(TIMEOUT), io).await {
+            Ok(region) => region,
+            Err(unreachable) => {
+                // The operator can mend the place and the key while the region starts.
+                let name = match self.name {
+                    Some(name) => name.to_owned(),
+                    None => tombolo_backup::choose(&target, None).await?.name,
+                };
+                open(&target, &name, self.identity).await?;
+                return Err(unreachable);
+            }
+        };
+        let fills_member = new_namespace.is_none() && has_peers(&client).await?;
+        let identities = self.identity.map(Identities::read).transpose()?;
+        let wanted = Wanted {
+            name: self.name,
+            at: self.at,
+            without: self.without,
+            namespace: new_namespace.map(|_| namespace),
+            cluster: &cluster,
+            fills_member,
+        };
+        let mut sources = Box::pin(Sources::read(&target, identities.as_ref())).await?;
+        let source = Box::pin(sources.find(&wanted, consent, io)).await?;
+        let (backup, summary) = source.open(&target, identities.as_ref()).await?;
+        if let Some(rebuilt) = &source.rebuilt {
+            note_replay(rebuilt, source.proven_ms, connection, io)?;
+        }
+        let name = printable(backup.name());
+        writeln!(io.err, "restoring {name} of {}", printable(&summary.source()))?;
+
+        let is_own = cluster.cluster_id == summary.cluster_id;
+        let may_list_erasures = new_namespace.is_some() && may_list_erasures(&client).await?;
+        // The other regions repeat all erasures, and supply the users, roles and tokens.
+        let cluster_knows =
+            fills_member || (may_list_erasures && is_own && !summary.is_of_namesake(&cluster));
+        let (removals, mut harms) = match cluster_knows {
+            true => (Removals::default(), Vec::new()),
+            false => Box::pin(sources.removals_after(&source, new_namespace.is_some())).await,
+        };
+        if new_namespace.is_some() && !may_list_erasures {
+            harms.push(Harm::Exposure.of(
+                "without the grant `operate`, the restore cannot ask the cluster which keys it has erased, and may \
+                 bring their values back",
+            ));
+        }
+        let made = match source.rebuilt {
+            Some(_) => [tombolo_archive::instant(source.proven_ms); 2],
+            None => [begun_at(backup.name()).unwrap_or(summary.completed()), summary.completed()],
+        };
+        let mut amendments = Amendments::new(removals, made);
+        if matches!(self.at, Some(RestoreTime::At(_))) || self.revive_for.is_some() {
+            amendments.revive(made[0], self.revive_for.map(|ttl| SystemTime::now() + ttl));
+        }
+        let deviations = Deviations { amendments, harms, revives: self.revive_for.is_some() };
+
+        let Some(new) = new_namespace else {
+            let restored =
+                restore_region(&client, &backup, &summary, deviations, rehome, consent, io);
+            return Box::pin(restored).await;
+        };
+        let options = RestoreAs {
+            name: namespace,
+            new,
+            region: &cluster.region,
+            is_own,
+            may_list_erasures,
+            rehome,
+            consent,
+        };
+        Box::pin(restore_namespace(&client, &backup, &summary, deviations, &options, io)).await?;
+        if let Some(rebuilt) = &source.rebuilt {
+            note_grants(rebuilt, new, connection, io)?;
+        }
+        Ok(Exit::Ok)
+    }
+}
+
+impl Deviations {
+    /// After all messages have passed the amendments: the harms of restoring one namespace, or all.
+    pub(super) fn take_harms(&mut self, namespace: Option<u32>) -> Vec<Consequence> {
+        let expired = total(&std::mem::take(&mut self.amendments.amended).expired, namespace);
+        let mut harms = std::mem::take(&mut self.harms);
+        if expired > 0 && !self.revives {
+            harms.push(Harm::Loss.of(format!(
+                "the restore leaves out {} that existed at that time, but whose time to live has expired since; \
+                 with --revive-for DURATION, such values return",
+                counted(expired, "value")
+            )));
+        }
+        harms
+    }
+
+    /// Says what the amendments have changed in one namespace, or in all.
+    pub(super) fn report(&self, namespace: Option<u32>, io: &mut Io) -> Result<(), Failure> {
+        let Amended { erased, expired, restricted } = &self.amendments.amended;
+        let erased = total(erased, namespace);
+        if erased > 0 {
+            writeln!(io.err, "left out {} that this cluster has erased", counted(erased, "value"))?;
+        }
+        let expired = total(expired, namespace);
+        if expired > 0 && self.revives {
+            writeln!(io.err, "revived {} that had expired", counted(expired, "value"))?;
+        }
+        for entry in restricted.iter().filter(|_| namespace.is_none()) {
+            writeln!(io.err, "{}: what was revoked later stays revoked", printable(entry))?;
+        }
+        Ok(())
+    }
+}
+
+fn total(counts: &std::collections::BTreeMap<u32, u64>, namespace: Option<u32>) -> u64 {
+    let counted = counts.iter().filter(|(id, _)| namespace.is_none_or(|only| only == **id));
+    counted.map(|(_, count)| count).sum()
+}
+
+async fn has_peers(client: &Client) -> Result<bool, Failure> {
+    Ok(client.admin().list_regions().await?.regions.iter().any(|region| !region.local))
+}
+
+async fn may_list_erasures(client: &Client) -> Result<bool, Failure> {
+    match client.admin().erasures(DEFAULT_NAMESPACE).await {
+        Ok(_) => Ok(true),
+        Err(error) if error.code() == Code::PermissionDenied => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}

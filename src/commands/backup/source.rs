@@ -1,0 +1,384 @@
+//! The state in a place that a restore brings back, and what the place knows about later times.
+//!
+//! Without a name and a time, that state is the latest that the place can prove. If the place shows that it once had
+//! more, or if it may be another cluster's, the user must consent.
+
+use std::{collections::BTreeSet, time::SystemTime};
+
+use tombolo_archive::{Archive, Period, Rebuilt, RestoreAt, millis, rebuild, show};
+use tombolo_backup::{
+    Backup, BackupError, Identities, Listing, Removals, Summary, Target, begun_at,
+    choose_for_restore, complete_backups,
+};
+use tombolo_client::proto::GetClusterResponse;
+
+use super::at::RestoreTime;
+use crate::consent::{Consent, Consequence, Harm};
+use crate::exit::Failure;
+use crate::io::Io;
+
+/// The horizons of healthy regions and followers differ by less. A follower's interval is at most a minute.
+const HEALTHY_LAG_MS: u64 = 90_000;
+/// The name of a backup has whole seconds.
+const NAME_ROUNDING_MS: u64 = 1000;
+/// A server without a configuration gives its cluster a random id with this prefix.
+const RANDOM_ID_PREFIX: &str = "tombolo-";
+
+/// What the user has asked for.
+pub(super) struct Wanted<'a> {
+    pub(super) name: Option<&'a str>,
+    pub(super) at: Option<RestoreTime>,
+    pub(super) without: &'a [String],
+    /// With `--as`, the namespace that is restored.
+    pub(super) namespace: Option<&'a str>,
+    /// The region into which it is restored.
+    pub(super) cluster: &'a GetClusterResponse,
+    /// Whether all data is restored into a region that has others.
+    pub(super) fills_member: bool,
+}
+
+/// A backup, or a time that was replayed from it.
+pub(super) struct Source {
+    name: String,
+    summary: Summary,
+    pub(super) rebuilt: Option<Rebuilt>,
+    /// It has all writes that its region had acknowledged by then.
+    pub(super) proven_ms: u64,
+}
+
+impl Source {
+    fn stored((name, summary): (String, Summary)) -> Self {
+        Self { proven_ms: begun_ms(&name), name, summary, rebuilt: None }
+    }
+
+    fn replayed(period: &Period, rebuilt: Rebuilt, time: u64) -> Self {
+        let name = period.backup.clone();
+        Self { name, summary: period.summary.clone(), rebuilt: Some(rebuilt), proven_ms: time }
+    }
+
+    pub(super) async fn open<'a>(
+        &'a self,
+        target: &'a Target,
+        identities: Option<&Identities>,
+    ) -> Result<(Backup<'a>, Summary), BackupError> {
+        let (opened, identities) = match &self.rebuilt {
+            Some(rebuilt) => (Backup::open(&rebuilt.target, None).await, Some(&rebuilt.identities)),
+            None => (Backup::open(target, Some(&self.name)).await, identities),
+        };
+        let (mut backup, summary) = opened?;
+        backup.unlock(&summary, identities.cloned())?;
+        Ok((backup, summary))
+    }
+}
+
+/// All backups and archived times of a place.
+pub(super) struct Sources<'a> {
+    target: &'a Target,
+    identities: Option<&'a Identities>,
+    listing: Listing,
+    /// Each replay leaves only its own periods in it.
+    archive: Archive<'a>,
+    periods: Vec<Period>,
+}
+
+impl<'a> Sources<'a> {
+    pub(super) async fn read(
+        target: &'a Target,
+        identities: Option<&'a Identities>,
+    ) -> Result<Self, Failure> {
+        let listing = complete_backups(target).await?;
+        let archive = Archive::of(target, listing.complete.clone()).await?;
+        let periods = archive.periods.clone();
+        Ok(Self { target, identities, listing, archive, periods })
+    }
+
+    /// Asks for consent before a replay, which can take long.
+    pub(super) async fn find(
+        &mut self,
+        wanted: &Wanted<'_>,
+        consent: &Consent,
+        io: &mut Io,
+    ) -> Result<Source, Failure> {
+        let (chosen, mut harms) = self.choose(wanted).await?;
+        let is_related = |summary: &Summary| summary.is_of_same_cluster(&chosen.1);
+        let mut periods = self.periods.clone();
+        periods.retain(|period| is_related(&period.summary));
+        if let Some(RestoreTime::At(time)) = wanted.at {
+            if wanted.fills_member {
+                let text = "this region has others, which would send it the later writes again: restore a time in a \
+                            new cluster, or one namespace with --as";
+                return Err(Failure::Usage(text.to_owned()));
+            }
+            consent.check(&harms, "restored", io)?;
+            return self.find_time(time, &chosen.1, periods, wanted).await;
+        }
+        let newest = self.listing.complete.iter().rfind(|(_, summary)| is_related(summary));
+        let newest = newest.filter(|_| wanted.name.is_some()).unwrap_or(&chosen).clone();
+        let latest = latest_period(&periods, &newest.0, wanted);
+        if wanted.name.is_some() && wanted.at.is_none() {
+            // Whoever names an older backup wants an older state. The name of the newest may only choose the cluster.
+            let starts_cluster = wanted.namespace.is_none() && !wanted.fills_member;
+            if let Some(period) = latest.filter(|_| starts_cluster && newest.0 == chosen.0) {
+                harms.push(Harm::Loss.of(format!(
+                    "backup {} lacks the changes that are archived up to {}; --at latest restores them, too",
+                    chosen.0,
+                    show(reach(period))
+                )));
+            }
+            consent.check(&harms, "restored", io)?;
+            return Ok(Source::stored(chosen));
+        }
+        if wanted.fills_member {
+            harms.extend(latest.and_then(|period| unreplicated_writes(period, wanted.cluster)));
+        } else {
+            harms.extend(self.unusable_changes(&periods, latest));
+        }
+        consent.check(&harms, "restored", io)?;
+        match latest.filter(|_| !wanted.fills_member) {
+            Some(period) => self.replay_all(period, wanted.namespace).await,
+            None => Ok(Source::stored(newest)),
+        }
+    }
+
+    /// The named backup, or the newest that suits the region, and the reasons to doubt that choice.
+    async fn choose(
+        &self,
+        wanted: &Wanted<'_>,
+    ) -> Result<((String, Summary), Vec<Consequence>), Failure> {
+        let cluster = wanted.cluster;
+        if wanted.name.is_some() {
+            let (backup, summary) = Backup::open(self.target, wanted.name).await?;
+            return Ok(((backup.name().to_owned(), summary), Vec::new()));
+        }
+        let choice = choose_for_restore(self.target, cluster, wanted.namespace.is_none()).await?;
+        choice.ambiguity.map_or(Ok(()), Err)?;
+        let (_, summary) = Backup::open(self.target, Some(&choice.name)).await?;
+        let mut doubts = Vec::from_iter(choice.rival.map(|rival| {
+            format!(
+                "another cluster or a copy has written {rival} to the same place; if you want that backup, name it, \
+                 and add --at latest for the changes after it"
+            )
+        }));
+        // A new cluster with a random id cannot have backups of its own.
+        let is_unnamed = |id: &str| wanted.namespace.is_none() && id.starts_with(RANDOM_ID_PREFIX);
+        if summary.cluster_id != cluster.cluster_id
+            && !(cluster.detached
+                || is_unnamed(&cluster.cluster_id)
+                || is_unnamed(&summary.cluster_id))
+        {
+            doubts.push(format!(
+                "the place has no backup of cluster {}, and the newest is of cluster {}; if you want that backup, \
+                 name it: {}",
+                cluster.cluster_id, summary.cluster_id, choice.name
+            ));
+        }
+        if choice.is_of_empty_destination {
+            doubts.push(
+                "the place has only backups that this region has made while it was empty"
+                    .to_owned(),
+            );
+        }
+        let harm = |doubt: String| Harm::Loss.of(tombolo_text::printable(&doubt));
+        Ok(((choice.name, summary), doubts.into_iter().map(harm).collect()))
+    }
+
+    /// `periods` are those of the cluster that has made the backup `like`.
+    async fn find_time(
+        &mut self,
+        time: SystemTime,
+        like: &Summary,
+        periods: Vec<Period>,
+        wanted: &Wanted<'_>,
+    ) -> Result<Source, Failure> {
+        let Wanted { without, namespace, .. } = *wanted;
+        let time = millis(time);
+        let is_known = |name: &&String| {
+            periods.iter().any(|period| {
+                period.horizons.contains_key(*name) && period.summary.region != **name
+            })
+        };
+        if let Some(name) = without.iter().find(|name| !is_known(name) && !periods.is_empty()) {
+            return Err(Failure::Usage(format!(
+                "--without needs another active region than the one that was backed up, but `{name}` is none"
+            )));
+        }
+        let has_time = |period: &&Period| (period.from..=period.until(without)).contains(&time);
+        if !periods.iter().any(|period| has_time(&period)) {
+            // `backup list` shows both times of a backup.
+            let is_shown = |(name, summary): &&(String, Summary)| {
+                summary.is_of_same_cluster(like)
+                    && [begun_ms(name), millis(summary.completed()) - NAME_ROUNDING_MS]
+                        .contains(&time)
+            };
+            if let Some(backup) = self.listing.complete.iter().rfind(is_shown) {
+                return Ok(Source::stored(backup.clone()));
+            }
+            if let Some(Period { backup, summary, .. }) = self.periods.iter().rfind(has_time) {
+                return Err(Failure::Usage(tombolo_text::printable(&format!(
+                    "only another cluster, or an earlier one with the same name, has archived {}: if you want the data \
+                     of {}, also name its backup {backup}",
+                    show(time),
+                    summary.source()
+                )).into_owned()));
+            }
+        }
+        self.archive.periods = periods;
+        let at = RestoreAt { time, without, namespace, identities: self.identities };
+        let rebuilt = Box::pin(rebuild(&self.archive, &at)).await?;
+        let period = self.periods.iter().find(|period| period.backup == rebuilt.base);
+        let summary = period.map_or(like, |period| &period.summary).clone();
+        Ok(Source { name: rebuilt.base.clone(), summary, rebuilt: Some(rebuilt), proven_ms: time })
+    }
+
+    /// Like a full backup, the result lacks the writes of other regions that had not arrived.
+    async fn replay_all(
+        &mut self,
+        period: &Period,
+        namespace: Option<&str>,
+    ) -> Result<Source, Failure> {
+        let others = period.horizons.keys().filter(|name| **name != period.summary.region);
+        let without = Vec::from_iter(others.cloned());
+        let time = reach(period);
+        self.archive.periods = vec![period.clone()];
+        let at = RestoreAt { time, without: &without, namespace, identities: self.identities };
+        let rebuilt = Box::pin(rebuild(&self.archive, &at)).await?;
+        Ok(Source::replayed(period, rebuilt, time))
+    }
+
+    /// The signs that the place has, or had, changes that the restore of the `latest` period lacks.
+    fn unusable_changes(&self, periods: &[Period], latest: Option<&Period>) -> Vec<Consequence> {
+        let mut texts = Vec::new();
+        let damage =
+            latest.into_iter().chain(periods.last()).find_map(|period| period.damage.as_ref());
+        texts.extend(damage.map(|damage| format!("later changes cannot be used: {damage}")));
+        if self.target.has_damaged_chain() {
+            texts.push(
+                "the continuous backup that is named above may have later changes".to_owned(),
+            );
+        }
+        let is_ahead = |other: &&Period| {
+            let arrived = latest.and_then(|period| period.horizons.get(&other.summary.region));
+            arrived.is_some_and(|horizon| horizon.ms + HEALTHY_LAG_MS < reach(other))
+        };
+        texts.extend(periods.iter().rfind(is_ahead).map(|other| {
+            format!(
+                "region {0} has archived writes up to {1} that had not reached the restored region; afterwards, get \
+                 them with `{2} --at {1} --without REGION -n NAMESPACE --as NEW_NAME`",
+                other.summary.region,
+                show(reach(other)),
+                other.backup
+            )
+        }));
+        texts.iter().map(|text| Harm::Loss.of(tombolo_text::printable(text))).collect()
+    }
+
+    /// The erasures and revocations that the source's cluster, or one that was restored from it, has recorded later.
+    /// What cannot be read is a harm. A new cluster repeats the erasures that the source itself records, but a copy
+    /// of a namespace needs them, too: that is `includes_own`.
+    pub(super) async fn removals_after(
+        &mut self,
+        source: &Source,
+        includes_own: bool,
+    ) -> (Removals, Vec<Consequence>) {
+        let mut removals = Removals::default();
+        let mut problems = Vec::new();
+        for (name, error) in &self.listing.unreadable {
+            problems.extend((source.name < *name).then(|| error.to_string()));
+        }
+        let is_related = |summary: &Summary| summary.shares_past_with(&source.summary);
+        let mut later = Vec::new();
+        for backup in self.listing.complete.iter().filter(|(_, summary)| is_related(summary)) {
+            later.push((begun_ms(&backup.0), backup.clone(), None));
+        }
+        for period in self.periods.iter().filter(|period| is_related(&period.summary)) {
+            let backup = (period.backup.clone(), period.summary.clone());
+            later.extend(is_usable(period).then(|| (reach(period), backup, Some(period.clone()))));
+        }
+        later.retain(|(time, ..)| source.proven_ms < *time);
+        later.sort_by_key(|(time, ..)| *time);
+        // The latest state of a region that can be read has all that its earlier ones have.
+        let mut read_regions = BTreeSet::new();
+        for (_, backup, period) in later.into_iter().rev() {
+            let founding_id = backup.1.instance.as_ref().map(|known| known.founding_id.clone());
+            let region = (backup.1.region.clone(), founding_id);
+            if read_regions.contains(&region) {
+                continue;
+            }
+            let read = async {
+                let state = match &period {
+                    // No namespace has this name, so only those of the system are replayed.
+                    Some(period) => self.replay_all(period, Some("")).await?,
+                    None => Source::stored(backup),
+                };
+                self.read_removals(&state, &mut removals).await
+            };
+            match Box::pin(read).await {
+                Ok(()) => _ = read_regions.insert(region),
+                Err(failure) => problems.push(failure.to_string()),
+            }
+        }
+        if includes_own && let Err(failure) = self.read_removals(source, &mut removals).await {
+            problems.push(failure.to_string());
+        }
+        let harm = problems.first().map(|problem| {
+            Harm::Exposure.of(tombolo_text::printable(&format!(
+                "erased values and revoked rights may return, because a later backup cannot be read: {problem}"
+            )))
+        });
+        (removals, Vec::from_iter(harm))
+    }
+
+    async fn read_removals(&self, state: &Source, removals: &mut Removals) -> Result<(), Failure> {
+        let (backup, summary) = state.open(self.target, self.identities).await?;
+        Ok(removals.read(&backup, &summary).await?)
+    }
+}
+
+fn begun_ms(name: &str) -> u64 {
+    begun_at(name).map_or(0, millis)
+}
+
+/// The time up to which a period has all that its own region had acknowledged.
+fn reach(period: &Period) -> u64 {
+    period.horizons.get(&period.summary.region).map_or(0, |horizon| horizon.ms)
+}
+
+fn is_usable(period: &Period) -> bool {
+    period.from <= reach(period)
+}
+
+/// The period that reaches furthest, unless the backup `newest` is later. Among healthy followers, it prefers that of
+/// the region that is restored, which held the namespaces that this region may hold.
+fn latest_period<'a>(
+    periods: &'a [Period],
+    newest: &str,
+    wanted: &Wanted<'_>,
+) -> Option<&'a Period> {
+    let has_namespace = |period: &Period| {
+        let residency = wanted.namespace.and_then(|name| period.summary.policies.get(name));
+        residency.is_none_or(|residency| !residency.missing)
+    };
+    let is_later = |period: &Period| begun_ms(newest) + NAME_ROUNDING_MS <= reach(period);
+    let rank = |period: &&Period| {
+        let is_preferred = period.summary.region == wanted.cluster.region;
+        reach(period) + if is_preferred { HEALTHY_LAG_MS } else { 0 }
+    };
+    let candidates = periods.iter().filter(|period| is_usable(period) && is_later(period));
+    candidates.filter(|period| has_namespace(period)).max_by_key(rank)
+}
+
+/// A region that has others is filled from a full backup, because only that has exact frontiers. The others supply what
+/// it lacks, unless they never got it.
+fn unreplicated_writes(period: &Period, cluster: &GetClusterResponse) -> Option<Consequence> {
+    let region = &cluster.region;
+    let has_own_namespace =
+        period.summary.policies.values().any(|residency| residency.holders == [region.as_str()]);
+    let was_cut_off = period.until(&[]) + HEALTHY_LAG_MS < reach(period);
+    (period.summary.region == *region && (has_own_namespace || was_cut_off)).then(|| {
+        Harm::Loss.of(format!(
+            "a region that has others gets only the full backup, but the place has later writes that no other region \
+             may have; after the recovery, get them with `{} --at latest -n NAMESPACE --as NEW_NAME`",
+            period.backup
+        ))
+    })
+}
