@@ -102,5 +102,6 @@
     "/tombolo.v1.RegionService/ResumeLink",
     "/tombolo.v1.RegionService/StartRepair",
     "/tombolo.v1.RegionService/SummarizeNamespace",
+    "/tombolo.v1.WatchService/KeepChanges",
     "/tombolo.v1.WatchService/Watch",
 ]

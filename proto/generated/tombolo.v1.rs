@@ -2239,6 +2239,20 @@ pub mod kv_service_server {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeepChangesRequest {
+    /// The name of the watcher in its namespace, of at most 128 bytes.
+    #[prost(string, tag = "1")]
+    pub reader: ::prost::alloc::string::String,
+    /// The watch, with the resume token that the watcher has stored. Without a token, the changes from now on are kept.
+    #[prost(message, optional, tag = "2")]
+    pub watch: ::core::option::Option<WatchRequest>,
+    /// Ends the registration.
+    #[prost(bool, tag = "3")]
+    pub release: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeepChangesResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchRequest {
     #[prost(string, tag = "1")]
     pub namespace: ::prost::alloc::string::String,
@@ -2783,6 +2797,32 @@ pub mod watch_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.WatchService", "Watch"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Makes this region keep the changes after a watcher's position, up to `replication.change_log_bytes`, for seven
+        /// days after the last call. An erasure waits up to a day for the watcher. Does nothing below release level 6.
+        pub async fn keep_changes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::KeepChangesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::KeepChangesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.WatchService/KeepChanges",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.WatchService", "KeepChanges"));
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
+        }
     }
 }
 /// Generated server implementations.
@@ -2811,6 +2851,15 @@ pub mod watch_service_server {
             &self,
             request: tonic::Request<super::WatchRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
+        /// Makes this region keep the changes after a watcher's position, up to `replication.change_log_bytes`, for seven
+        /// days after the last call. An erasure waits up to a day for the watcher. Does nothing below release level 6.
+        async fn keep_changes(
+            &self,
+            request: tonic::Request<super::KeepChangesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::KeepChangesResponse>,
+            tonic::Status,
+        >;
     }
     /// Streams changes to clients. docs/reference/change-feed.md describes its guarantees and costs.
     #[derive(Debug)]
@@ -2931,6 +2980,51 @@ pub mod watch_service_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.WatchService/KeepChanges" => {
+                    #[allow(non_camel_case_types)]
+                    struct KeepChangesSvc<T: WatchService>(pub Arc<T>);
+                    impl<
+                        T: WatchService,
+                    > tonic::server::UnaryService<super::KeepChangesRequest>
+                    for KeepChangesSvc<T> {
+                        type Response = super::KeepChangesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::KeepChangesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as WatchService>::keep_changes(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = KeepChangesSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Handler::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -5408,6 +5502,12 @@ pub struct ExportChangesRequest {
     /// Asks for `marks`.
     #[prost(bool, tag = "5")]
     pub with_marks: bool,
+    /// A name of at most 128 bytes. The shard then keeps the changes after `cursors` for it, as in KeepChanges.
+    #[prost(string, tag = "6")]
+    pub reader: ::prost::alloc::string::String,
+    /// Ends the registrations of all such readers in the shard.
+    #[prost(bool, tag = "7")]
+    pub release_readers: bool,
 }
 /// The changes that a caller has. The fields are those of `NamespaceCut`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10780,6 +10880,25 @@ pub struct IndexStatus {
     /// Its size in the files of one replica of each shard. The newest entries are not in files yet.
     #[prost(uint64, tag = "8")]
     pub bytes: u64,
+    /// The keys with the index's prefix that are not in the index, by their cause.
+    #[prost(message, repeated, tag = "9")]
+    pub left_out: ::prost::alloc::vec::Vec<LeftOutKeys>,
+    /// Whether `left_out` covers all shards. That needs release level 6, and a pass over the keys after the upgrade to it.
+    #[prost(bool, tag = "10")]
+    pub left_out_counted: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeftOutKeys {
+    #[prost(enumeration = "LeftOutCause", tag = "1")]
+    pub cause: i32,
+    /// The JSON pointer of the field, if the cause is in a field.
+    #[prost(string, optional, tag = "2")]
+    pub field: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(uint64, tag = "3")]
+    pub keys: u64,
+    /// There may be more: a shard has stopped counting.
+    #[prost(bool, tag = "4")]
+    pub at_least: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteNamespaceRequest {
@@ -11042,6 +11161,56 @@ impl Rule {
             "RULE_MIN" => Some(Self::Min),
             "RULE_BOUNDED" => Some(Self::Bounded),
             "RULE_JSON" => Some(Self::Json),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LeftOutCause {
+    Unspecified = 0,
+    /// The index has `per_tag`, and the key has no hash tag.
+    NoTag = 1,
+    NotJson = 2,
+    /// The value lacks the field.
+    Missing = 3,
+    /// The field is an object.
+    Object = 4,
+    /// The field is an array, and lacks `each`.
+    Array = 5,
+    /// The field has `each`, and is an array without a string, number, boolean or null.
+    NoElements = 6,
+    /// The field is an array with too many elements. Queries fail with INDEX_INCOMPLETE.
+    TooLarge = 7,
+}
+impl LeftOutCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LEFT_OUT_CAUSE_UNSPECIFIED",
+            Self::NoTag => "LEFT_OUT_CAUSE_NO_TAG",
+            Self::NotJson => "LEFT_OUT_CAUSE_NOT_JSON",
+            Self::Missing => "LEFT_OUT_CAUSE_MISSING",
+            Self::Object => "LEFT_OUT_CAUSE_OBJECT",
+            Self::Array => "LEFT_OUT_CAUSE_ARRAY",
+            Self::NoElements => "LEFT_OUT_CAUSE_NO_ELEMENTS",
+            Self::TooLarge => "LEFT_OUT_CAUSE_TOO_LARGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LEFT_OUT_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "LEFT_OUT_CAUSE_NO_TAG" => Some(Self::NoTag),
+            "LEFT_OUT_CAUSE_NOT_JSON" => Some(Self::NotJson),
+            "LEFT_OUT_CAUSE_MISSING" => Some(Self::Missing),
+            "LEFT_OUT_CAUSE_OBJECT" => Some(Self::Object),
+            "LEFT_OUT_CAUSE_ARRAY" => Some(Self::Array),
+            "LEFT_OUT_CAUSE_NO_ELEMENTS" => Some(Self::NoElements),
+            "LEFT_OUT_CAUSE_TOO_LARGE" => Some(Self::TooLarge),
             _ => None,
         }
     }

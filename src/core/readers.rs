@@ -91,7 +91,10 @@ mod tests {
 
     fn writes(of_first: u64, of_second: u64) -> VersionVector {
         let actor = |region| Actor { region: RegionId(region), incarnation: 1 };
-        [(actor(1), of_first), (actor(2), of_second)].into_iter().filter(|(_, seq)| 0 < *seq).collect()
+        [(actor(1), of_first), (actor(2), of_second)]
+            .into_iter()
+            .filter(|(_, seq)| 0 < *seq)
+            .collect()
     }
 
     fn registration(day: u64, read: ReadWrites) -> Registration {

@@ -35,8 +35,8 @@ use tombolo_core::{
     Command, Dot, HybridTime, MemberState, Members, NamespaceId, RegionId, Rule, VersionVector,
     catalog::Namespace,
     command::{Close, Collect, Expire, Settle, Trim},
-    readers::Readers,
     document::may_be_extended,
+    readers::Readers,
 };
 use tombolo_storage::StorageError;
 use tombolo_tasks::{Pass, blocking};
@@ -489,7 +489,8 @@ impl Cleaner {
         let deleted = self.deleted_among(frontiers.keys().copied().collect()).await?;
         let (mut trims, mut events, mut shares) = (Vec::new(), 0, BTreeMap::new());
         let mut waiting = BTreeSet::new();
-        let readers = if frontiers.is_empty() { Readers::default() } else { readers_of(shard).await? };
+        let readers =
+            if frontiers.is_empty() { Readers::default() } else { readers_of(shard).await? };
         for (namespace, frontier) in frontiers {
             let history_bytes = self.history_bytes(namespace);
             // Regions do not pull the changes of a deleted namespace.

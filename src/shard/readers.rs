@@ -68,10 +68,16 @@ pub async fn register_reader(
 ///
 /// # Errors
 /// See [`ShardError`]. Safe to repeat.
-pub async fn release_readers(shard: &Shard, prefix: &str, deadline: Instant) -> Result<(), ShardError> {
+pub async fn release_readers(
+    shard: &Shard,
+    prefix: &str,
+    deadline: Instant,
+) -> Result<(), ShardError> {
     let Readers(readers) = readers_of(shard).await?;
     for name in readers.into_keys().filter(|name| name.starts_with(prefix)) {
-        shard.change_annex(NamespaceId::CATALOG, AnnexChange::NoteReader(name, None), deadline).await?;
+        shard
+            .change_annex(NamespaceId::CATALOG, AnnexChange::NoteReader(name, None), deadline)
+            .await?;
     }
     Ok(())
 }

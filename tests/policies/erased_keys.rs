@@ -441,7 +441,8 @@ async fn a_registered_reader_gets_the_deletion_after_a_split_and_the_erasure_wai
     drop(stream);
     let keep = async |release| {
         let start = Some(pb::watch_request::Start::ResumeToken(token.clone()));
-        let watch = Some(pb::WatchRequest { namespace: "default".into(), start, ..Default::default() });
+        let watch =
+            Some(pb::WatchRequest { namespace: "default".into(), start, ..Default::default() });
         let request = pb::KeepChangesRequest { reader: "search".into(), watch, release };
         us.admin().keep_changes(request).await.unwrap();
     };

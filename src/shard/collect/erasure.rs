@@ -237,7 +237,11 @@ impl Steps<'_> {
     }
 
     /// Whether a registered reader still needs a part of `upto`, for which the erasure has waited `since` then.
-    async fn awaits_reader(&self, upto: &VersionVector, since: Instant) -> Result<bool, ShardError> {
+    async fn awaits_reader(
+        &self,
+        upto: &VersionVector,
+        since: Instant,
+    ) -> Result<bool, ShardError> {
         let mut readers = readers_of(self.shard).await?;
         readers.retain_recent(self.shard.clock().now(), ERASURE_WAIT_MS);
         let id = self.namespace.id;

@@ -150,7 +150,8 @@ impl Purges {
             return Ok(());
         };
         let rest = Some(REST_FACTOR * duration).filter(|&rest| REST_MIN <= rest);
-        state.rest_until = state.rest_until.max(rest.map(|rest| Instant::now() + rest.min(REST_MAX)));
+        state.rest_until =
+            state.rest_until.max(rest.map(|rest| Instant::now() + rest.min(REST_MAX)));
         let mut changed = BTreeMap::<_, PurgedKeys>::new();
         for ((namespace, shard), (replica, marks)) in purged {
             // The purge has skipped some steps for a replica that was closed or sealed meanwhile.

@@ -112,11 +112,12 @@ async fn keep_changes(
     check_reader_name(&request.reader)?;
     let mut positions = if request.from_now { shard.store().frontiers() } else { BTreeMap::new() };
     for (&id, cursor) in &request.cursors {
-        let (frontier, _) =
-            decode_cursor(cursor).ok_or_else(|| ReadFailure::InvalidCursor.status(gateway, shard))?;
+        let (frontier, _) = decode_cursor(cursor)
+            .ok_or_else(|| ReadFailure::InvalidCursor.status(gateway, shard))?;
         positions.entry(NamespaceId(id)).or_insert(frontier);
     }
-    let read = ReadWrites { positions, reads_all: request.namespace_id.is_none(), ..Default::default() };
+    let read =
+        ReadWrites { positions, reads_all: request.namespace_id.is_none(), ..Default::default() };
     // A new chain must not rely on the position of the last one.
     let pause = if request.from_now { Duration::ZERO } else { REGISTRATION_PAUSE };
     let name = format!("{READER_PREFIX}{}", request.reader);

@@ -81,7 +81,9 @@ impl Regions {
             ErasureState::Running | ErasureState::Cleared => self.waits_of(row, id),
             ErasureState::Excluded if row.region.member().state == MemberState::Fenced => {
                 let name = &row.region.name;
-                vec![format!("`tombolo ctl region add {name}`, or for its removal and the wiping of its disks")]
+                vec![format!(
+                    "`tombolo ctl region add {name}`, or for its removal and the wiping of its disks"
+                )]
             }
             _ => Vec::new(),
         };

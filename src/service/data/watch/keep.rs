@@ -70,7 +70,12 @@ impl Question for KeepPosition {
     type Answer = ();
     type Context = Gateway;
 
-    async fn answer(&self, gateway: &Gateway, shard: &Shard, deadline: Instant) -> Result<(), Status> {
+    async fn answer(
+        &self,
+        gateway: &Gateway,
+        shard: &Shard,
+        deadline: Instant,
+    ) -> Result<(), Status> {
         gateway.routing.require_leader(shard)?;
         let (delivered, skipped): (Vec<(ShardId, VersionVector)>, BTreeSet<RegionId>) =
             decode(&self.position)?;
@@ -81,7 +86,8 @@ impl Question for KeepPosition {
         let related = delivered.into_iter().filter(|(id, _)| is_related(*id));
         let position = related.map(|(_, writes)| writes).reduce(|all, next| all.meet(&next));
         let position = position.unwrap_or_else(|| shard.frontier(namespace));
-        let read = ReadWrites { positions: [(namespace, position)].into(), reads_all: false, skipped };
+        let read =
+            ReadWrites { positions: [(namespace, position)].into(), reads_all: false, skipped };
         let read = (!self.release).then_some(read);
         register(gateway, shard, &self.name, read, Duration::ZERO, deadline).await
     }
