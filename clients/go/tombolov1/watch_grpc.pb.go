@@ -20,7 +20,8 @@ import (
 const _ = grpc.SupportPackageIsVersion7
 
 const (
-	WatchService_Watch_FullMethodName = "/tombolo.v1.WatchService/Watch"
+	WatchService_Watch_FullMethodName       = "/tombolo.v1.WatchService/Watch"
+	WatchService_KeepChanges_FullMethodName = "/tombolo.v1.WatchService/KeepChanges"
 )
 
 // WatchServiceClient is the client API for WatchService service.
@@ -31,6 +32,9 @@ type WatchServiceClient interface {
 	// ends only with an error. Its `ErrorInfo` contains the reason and, unless it is too long, the last resume
 	// token (`resume_token`, base64).
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (WatchService_WatchClient, error)
+	// Makes this region keep the changes after a watcher's position, up to `replication.change_log_bytes`, for seven
+	// days after the last call. An erasure waits up to a day for the watcher. Does nothing below release level 6.
+	KeepChanges(ctx context.Context, in *KeepChangesRequest, opts ...grpc.CallOption) (*KeepChangesResponse, error)
 }
 
 type watchServiceClient struct {
@@ -73,6 +77,15 @@ func (x *watchServiceWatchClient) Recv() (*WatchResponse, error) {
 	return m, nil
 }
 
+func (c *watchServiceClient) KeepChanges(ctx context.Context, in *KeepChangesRequest, opts ...grpc.CallOption) (*KeepChangesResponse, error) {
+	out := new(KeepChangesResponse)
+	err := c.cc.Invoke(ctx, WatchService_KeepChanges_FullMethodName, in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // WatchServiceServer is the server API for WatchService service.
 // All implementations must embed UnimplementedWatchServiceServer
 // for forward compatibility
@@ -81,6 +94,9 @@ type WatchServiceServer interface {
 	// ends only with an error. Its `ErrorInfo` contains the reason and, unless it is too long, the last resume
 	// token (`resume_token`, base64).
 	Watch(*WatchRequest, WatchService_WatchServer) error
+	// Makes this region keep the changes after a watcher's position, up to `replication.change_log_bytes`, for seven
+	// days after the last call. An erasure waits up to a day for the watcher. Does nothing below release level 6.
+	KeepChanges(context.Context, *KeepChangesRequest) (*KeepChangesResponse, error)
 	mustEmbedUnimplementedWatchServiceServer()
 }
 
@@ -90,6 +106,9 @@ type UnimplementedWatchServiceServer struct {
 
 func (UnimplementedWatchServiceServer) Watch(*WatchRequest, WatchService_WatchServer) error {
 	return status.Errorf(codes.Unimplemented, "method Watch not implemented")
+}
+func (UnimplementedWatchServiceServer) KeepChanges(context.Context, *KeepChangesRequest) (*KeepChangesResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method KeepChanges not implemented")
 }
 func (UnimplementedWatchServiceServer) mustEmbedUnimplementedWatchServiceServer() {}
 
@@ -125,13 +144,36 @@ func (x *watchServiceWatchServer) Send(m *WatchResponse) error {
 	return x.ServerStream.SendMsg(m)
 }
 
+func _WatchService_KeepChanges_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(KeepChangesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WatchServiceServer).KeepChanges(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: WatchService_KeepChanges_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WatchServiceServer).KeepChanges(ctx, req.(*KeepChangesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // WatchService_ServiceDesc is the grpc.ServiceDesc for WatchService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
 var WatchService_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "tombolo.v1.WatchService",
 	HandlerType: (*WatchServiceServer)(nil),
-	Methods:     []grpc.MethodDesc{},
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "KeepChanges",
+			Handler:    _WatchService_KeepChanges_Handler,
+		},
+	},
 	Streams: []grpc.StreamDesc{
 		{
 			StreamName:    "Watch",

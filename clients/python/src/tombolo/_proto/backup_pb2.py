@@ -16,7 +16,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1btombolo/_proto/backup.proto\x12\x0etombolo._proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x12\n\x10PinRegionRequest\"W\n\x11PinRegionResponse\x12&\n\x04pins\x18\x01 \x03(\x0b\x32\x18.tombolo._proto.ShardPin\x12\x1a\n\x12partial_commits_of\x18\x02 \x03(\t\"~\n\x08ShardPin\x12\n\n\x02id\x18\x01 \x01(\x04\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0f\n\x07node_id\x18\x03 \x01(\x04\x12\x14\n\x0c\x63ommit_steps\x18\x04 \x01(\x04\x12\x1c\n\x0freceived_digest\x18\x05 \x01(\x06H\x00\x88\x01\x01\x42\x12\n\x10_received_digest\".\n\x0fKeepPinsRequest\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0f\n\x07release\x18\x02 \x01(\x08\"\x12\n\x10KeepPinsResponse\"\xbb\x01\n\x12\x45xportShardRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x16\n\x0ekeeps_policies\x18\x02 \x01(\x08\x12\x14\n\x0cknows_splits\x18\x03 \x01(\x08\x12\x14\n\x0c\x63\x61talog_only\x18\x04 \x01(\x08\x12\x16\n\x0e\x66rom_survivors\x18\x05 \x01(\x08\x12%\n\x03pin\x18\x06 \x01(\x0b\x32\x18.tombolo._proto.ShardPin\x12\x13\n\x0blists_empty\x18\x07 \x01(\x08\"\xa8\x01\n\x13\x45xportShardResponse\x12+\n\x03\x63ut\x18\x01 \x01(\x0b\x32\x1c.tombolo._proto.NamespaceCutH\x00\x12,\n\x05items\x18\x02 \x01(\x0b\x32\x1b.tombolo._proto.BackupItemsH\x00\x12\x11\n\tcontinued\x18\x03 \x01(\x08\x12\x1b\n\x13\x65mpty_namespace_ids\x18\x04 \x03(\rB\x06\n\x04\x62ody\"\x89\x02\n\x14\x45xportChangesRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x42\n\x07\x63ursors\x18\x02 \x03(\x0b\x32\x31.tombolo._proto.ExportChangesRequest.CursorsEntry\x12\x10\n\x08\x66rom_now\x18\x03 \x01(\x08\x12\x19\n\x0cnamespace_id\x18\x04 \x01(\rH\x00\x88\x01\x01\x12\x12\n\nwith_marks\x18\x05 \x01(\x08\x1aL\n\x0c\x43ursorsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12+\n\x05value\x18\x02 \x01(\x0b\x32\x1c.tombolo._proto.ChangeCursor:\x02\x38\x01\x42\x0f\n\r_namespace_id\"2\n\x0c\x43hangeCursor\x12\x10\n\x08\x66rontier\x18\x01 \x01(\x0c\x12\x10\n\x08\x62ranches\x18\x02 \x01(\x0c\"\xd2\x02\n\x15\x45xportChangesResponse\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x13\n\x0bhybrid_time\x18\x02 \x01(\x06\x12\x34\n\nnamespaces\x18\x03 \x03(\x0b\x32 .tombolo._proto.NamespaceChanges\x12\x0c\n\x04more\x18\x04 \x01(\x08\x12\x1b\n\x13\x65nded_namespace_ids\x18\x05 \x03(\r\x12)\n\x05marks\x18\x06 \x03(\x0b\x32\x1a.tombolo._proto.OriginMark\x12\x43\n\x07regions\x18\x07 \x03(\x0b\x32\x32.tombolo._proto.ExportChangesResponse.RegionsEntry\x12\x14\n\x0c\x63\x61talog_only\x18\x08 \x01(\x08\x1a.\n\x0cRegionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x83\x01\n\x10NamespaceChanges\x12\x14\n\x0cnamespace_id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04rule\x18\x03 \x01(\r\x12\x0f\n\x07\x63hanges\x18\x04 \x03(\x0c\x12,\n\x06\x63ursor\x18\x05 \x01(\x0b\x32\x1c.tombolo._proto.ChangeCursor\"\xb2\x01\n\nOriginMark\x12\x0e\n\x06region\x18\x01 \x01(\r\x12\x13\n\x0bhybrid_time\x18\x02 \x01(\x06\x12<\n\tfrontiers\x18\x03 \x03(\x0b\x32).tombolo._proto.OriginMark.FrontiersEntry\x12\x0f\n\x07problem\x18\x04 \x01(\t\x1a\x30\n\x0e\x46rontiersEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"\xaf\x01\n\x0cNamespaceCut\x12\x14\n\x0cnamespace_id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04rule\x18\x03 \x01(\r\x12\x10\n\x08\x66rontier\x18\x04 \x01(\x0c\x12\x10\n\x08\x62ranches\x18\x05 \x01(\x0c\x12\x0c\n\x04tree\x18\x06 \x01(\x0c\x12,\n\x06policy\x18\x07 \x01(\x0b\x32\x1c.tombolo._proto.BackupPolicy\x12\r\n\x05level\x18\x08 \x01(\r\"\x81\x01\n\x0c\x42\x61\x63kupPolicy\x12\x0f\n\x07\x65ncoded\x18\x01 \x01(\x0c\x12\x13\n\x0b\x61ll_regions\x18\x02 \x01(\x08\x12\x0f\n\x07holders\x18\x03 \x03(\t\x12\r\n\x05homes\x18\x04 \x03(\t\x12\x0f\n\x07missing\x18\x05 \x01(\x08\x12\x1a\n\x12require_encryption\x18\x06 \x01(\x08\"=\n\x0b\x42\x61\x63kupItems\x12\x0f\n\x07records\x18\x01 \x03(\x0c\x12\x0e\n\x06ledger\x18\x02 \x03(\x0c\x12\r\n\x05marks\x18\x03 \x03(\x0c\"\x99\x02\n\x12ImportShardRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x13\n\x0bincarnation\x18\x02 \x01(\r\x12)\n\x03\x63ut\x18\x03 \x01(\x0b\x32\x1c.tombolo._proto.NamespaceCut\x12*\n\x05items\x18\x04 \x01(\x0b\x32\x1b.tombolo._proto.BackupItems\x12\x10\n\x08\x63omplete\x18\x05 \x01(\x08\x12\x14\n\x0c\x61wait_finish\x18\x06 \x01(\x08\x12\x0e\n\x06\x66inish\x18\x07 \x01(\x08\x12\x15\n\rrecord_policy\x18\x08 \x01(\x08\x12\x0e\n\x06rehome\x18\t \x01(\x08\x12\x14\n\x0cknows_splits\x18\n \x01(\x08\x12\x13\n\x0b\x63heck_empty\x18\x0b \x01(\x08\"s\n\x13ImportShardResponse\x12\x13\n\x0bincarnation\x18\x01 \x01(\r\x12\x11\n\trestoring\x18\x02 \x01(\x08\x12\x0f\n\x07skipped\x18\x03 \x01(\x08\x12\r\n\x05level\x18\x04 \x01(\r\x12\x14\n\x0c\x63\x61talog_only\x18\x05 \x01(\x08\"\xef\x01\n\x13RecordBackupRequest\x12\x32\n\x08\x63omplete\x18\x01 \x01(\x0b\x32\x1e.tombolo._proto.CompleteBackupH\x00\x12\x32\n\x08verified\x18\x02 \x01(\x0b\x32\x1e.tombolo._proto.VerifiedBackupH\x00\x12.\n\x06\x66\x61iled\x18\x03 \x01(\x0b\x32\x1c.tombolo._proto.FailedBackupH\x00\x12\x36\n\ncontinuous\x18\x04 \x01(\x0b\x32 .tombolo._proto.ContinuousBackupH\x00\x42\x08\n\x06report\"\x16\n\x14RecordBackupResponse\"\xd7\x01\n\rRegionBackups\x12\x30\n\x08\x63omplete\x18\x01 \x01(\x0b\x32\x1e.tombolo._proto.CompleteBackup\x12\x30\n\x08verified\x18\x02 \x01(\x0b\x32\x1e.tombolo._proto.VerifiedBackup\x12,\n\x06\x66\x61iled\x18\x03 \x01(\x0b\x32\x1c.tombolo._proto.FailedBackup\x12\x34\n\ncontinuous\x18\x04 \x01(\x0b\x32 .tombolo._proto.ContinuousBackup\"\x88\x01\n\x10\x43ontinuousBackup\x12\r\n\x05place\x18\x01 \x01(\t\x12\x30\n\x0c\x61rchive_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x33\n\x0frestorable_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"}\n\x0e\x43ompleteBackup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05place\x18\x02 \x01(\t\x12.\n\nbegin_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07records\x18\x04 \x01(\x04\x12\r\n\x05\x62ytes\x18\x05 \x01(\x04\"^\n\x0eVerifiedBackup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05place\x18\x02 \x01(\t\x12/\n\x0bverify_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"]\n\x0c\x46\x61iledBackup\x12\r\n\x05place\x18\x01 \x01(\t\x12-\n\tfail_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07problem\x18\x03 \x01(\t2\x9b\x04\n\rBackupService\x12P\n\tPinRegion\x12 .tombolo._proto.PinRegionRequest\x1a!.tombolo._proto.PinRegionResponse\x12M\n\x08KeepPins\x12\x1f.tombolo._proto.KeepPinsRequest\x1a .tombolo._proto.KeepPinsResponse\x12X\n\x0b\x45xportShard\x12\".tombolo._proto.ExportShardRequest\x1a#.tombolo._proto.ExportShardResponse0\x01\x12\\\n\rExportChanges\x12$.tombolo._proto.ExportChangesRequest\x1a%.tombolo._proto.ExportChangesResponse\x12V\n\x0bImportShard\x12\".tombolo._proto.ImportShardRequest\x1a#.tombolo._proto.ImportShardResponse\x12Y\n\x0cRecordBackup\x12#.tombolo._proto.RecordBackupRequest\x1a$.tombolo._proto.RecordBackupResponseB1\n\ntombolo.v1P\x01Z!tombolo.example/tombolo/tombolov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1btombolo/_proto/backup.proto\x12\x0etombolo._proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x12\n\x10PinRegionRequest\"W\n\x11PinRegionResponse\x12&\n\x04pins\x18\x01 \x03(\x0b\x32\x18.tombolo._proto.ShardPin\x12\x1a\n\x12partial_commits_of\x18\x02 \x03(\t\"~\n\x08ShardPin\x12\n\n\x02id\x18\x01 \x01(\x04\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0f\n\x07node_id\x18\x03 \x01(\x04\x12\x14\n\x0c\x63ommit_steps\x18\x04 \x01(\x04\x12\x1c\n\x0freceived_digest\x18\x05 \x01(\x06H\x00\x88\x01\x01\x42\x12\n\x10_received_digest\".\n\x0fKeepPinsRequest\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0f\n\x07release\x18\x02 \x01(\x08\"\x12\n\x10KeepPinsResponse\"\xbb\x01\n\x12\x45xportShardRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x16\n\x0ekeeps_policies\x18\x02 \x01(\x08\x12\x14\n\x0cknows_splits\x18\x03 \x01(\x08\x12\x14\n\x0c\x63\x61talog_only\x18\x04 \x01(\x08\x12\x16\n\x0e\x66rom_survivors\x18\x05 \x01(\x08\x12%\n\x03pin\x18\x06 \x01(\x0b\x32\x18.tombolo._proto.ShardPin\x12\x13\n\x0blists_empty\x18\x07 \x01(\x08\"\xa8\x01\n\x13\x45xportShardResponse\x12+\n\x03\x63ut\x18\x01 \x01(\x0b\x32\x1c.tombolo._proto.NamespaceCutH\x00\x12,\n\x05items\x18\x02 \x01(\x0b\x32\x1b.tombolo._proto.BackupItemsH\x00\x12\x11\n\tcontinued\x18\x03 \x01(\x08\x12\x1b\n\x13\x65mpty_namespace_ids\x18\x04 \x03(\rB\x06\n\x04\x62ody\"\xb2\x02\n\x14\x45xportChangesRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x42\n\x07\x63ursors\x18\x02 \x03(\x0b\x32\x31.tombolo._proto.ExportChangesRequest.CursorsEntry\x12\x10\n\x08\x66rom_now\x18\x03 \x01(\x08\x12\x19\n\x0cnamespace_id\x18\x04 \x01(\rH\x00\x88\x01\x01\x12\x12\n\nwith_marks\x18\x05 \x01(\x08\x12\x0e\n\x06reader\x18\x06 \x01(\t\x12\x17\n\x0frelease_readers\x18\x07 \x01(\x08\x1aL\n\x0c\x43ursorsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12+\n\x05value\x18\x02 \x01(\x0b\x32\x1c.tombolo._proto.ChangeCursor:\x02\x38\x01\x42\x0f\n\r_namespace_id\"2\n\x0c\x43hangeCursor\x12\x10\n\x08\x66rontier\x18\x01 \x01(\x0c\x12\x10\n\x08\x62ranches\x18\x02 \x01(\x0c\"\xd2\x02\n\x15\x45xportChangesResponse\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x13\n\x0bhybrid_time\x18\x02 \x01(\x06\x12\x34\n\nnamespaces\x18\x03 \x03(\x0b\x32 .tombolo._proto.NamespaceChanges\x12\x0c\n\x04more\x18\x04 \x01(\x08\x12\x1b\n\x13\x65nded_namespace_ids\x18\x05 \x03(\r\x12)\n\x05marks\x18\x06 \x03(\x0b\x32\x1a.tombolo._proto.OriginMark\x12\x43\n\x07regions\x18\x07 \x03(\x0b\x32\x32.tombolo._proto.ExportChangesResponse.RegionsEntry\x12\x14\n\x0c\x63\x61talog_only\x18\x08 \x01(\x08\x1a.\n\x0cRegionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x83\x01\n\x10NamespaceChanges\x12\x14\n\x0cnamespace_id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04rule\x18\x03 \x01(\r\x12\x0f\n\x07\x63hanges\x18\x04 \x03(\x0c\x12,\n\x06\x63ursor\x18\x05 \x01(\x0b\x32\x1c.tombolo._proto.ChangeCursor\"\xb2\x01\n\nOriginMark\x12\x0e\n\x06region\x18\x01 \x01(\r\x12\x13\n\x0bhybrid_time\x18\x02 \x01(\x06\x12<\n\tfrontiers\x18\x03 \x03(\x0b\x32).tombolo._proto.OriginMark.FrontiersEntry\x12\x0f\n\x07problem\x18\x04 \x01(\t\x1a\x30\n\x0e\x46rontiersEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"\xaf\x01\n\x0cNamespaceCut\x12\x14\n\x0cnamespace_id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04rule\x18\x03 \x01(\r\x12\x10\n\x08\x66rontier\x18\x04 \x01(\x0c\x12\x10\n\x08\x62ranches\x18\x05 \x01(\x0c\x12\x0c\n\x04tree\x18\x06 \x01(\x0c\x12,\n\x06policy\x18\x07 \x01(\x0b\x32\x1c.tombolo._proto.BackupPolicy\x12\r\n\x05level\x18\x08 \x01(\r\"\x81\x01\n\x0c\x42\x61\x63kupPolicy\x12\x0f\n\x07\x65ncoded\x18\x01 \x01(\x0c\x12\x13\n\x0b\x61ll_regions\x18\x02 \x01(\x08\x12\x0f\n\x07holders\x18\x03 \x03(\t\x12\r\n\x05homes\x18\x04 \x03(\t\x12\x0f\n\x07missing\x18\x05 \x01(\x08\x12\x1a\n\x12require_encryption\x18\x06 \x01(\x08\"=\n\x0b\x42\x61\x63kupItems\x12\x0f\n\x07records\x18\x01 \x03(\x0c\x12\x0e\n\x06ledger\x18\x02 \x03(\x0c\x12\r\n\x05marks\x18\x03 \x03(\x0c\"\x99\x02\n\x12ImportShardRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x13\n\x0bincarnation\x18\x02 \x01(\r\x12)\n\x03\x63ut\x18\x03 \x01(\x0b\x32\x1c.tombolo._proto.NamespaceCut\x12*\n\x05items\x18\x04 \x01(\x0b\x32\x1b.tombolo._proto.BackupItems\x12\x10\n\x08\x63omplete\x18\x05 \x01(\x08\x12\x14\n\x0c\x61wait_finish\x18\x06 \x01(\x08\x12\x0e\n\x06\x66inish\x18\x07 \x01(\x08\x12\x15\n\rrecord_policy\x18\x08 \x01(\x08\x12\x0e\n\x06rehome\x18\t \x01(\x08\x12\x14\n\x0cknows_splits\x18\n \x01(\x08\x12\x13\n\x0b\x63heck_empty\x18\x0b \x01(\x08\"s\n\x13ImportShardResponse\x12\x13\n\x0bincarnation\x18\x01 \x01(\r\x12\x11\n\trestoring\x18\x02 \x01(\x08\x12\x0f\n\x07skipped\x18\x03 \x01(\x08\x12\r\n\x05level\x18\x04 \x01(\r\x12\x14\n\x0c\x63\x61talog_only\x18\x05 \x01(\x08\"\xef\x01\n\x13RecordBackupRequest\x12\x32\n\x08\x63omplete\x18\x01 \x01(\x0b\x32\x1e.tombolo._proto.CompleteBackupH\x00\x12\x32\n\x08verified\x18\x02 \x01(\x0b\x32\x1e.tombolo._proto.VerifiedBackupH\x00\x12.\n\x06\x66\x61iled\x18\x03 \x01(\x0b\x32\x1c.tombolo._proto.FailedBackupH\x00\x12\x36\n\ncontinuous\x18\x04 \x01(\x0b\x32 .tombolo._proto.ContinuousBackupH\x00\x42\x08\n\x06report\"\x16\n\x14RecordBackupResponse\"\xd7\x01\n\rRegionBackups\x12\x30\n\x08\x63omplete\x18\x01 \x01(\x0b\x32\x1e.tombolo._proto.CompleteBackup\x12\x30\n\x08verified\x18\x02 \x01(\x0b\x32\x1e.tombolo._proto.VerifiedBackup\x12,\n\x06\x66\x61iled\x18\x03 \x01(\x0b\x32\x1c.tombolo._proto.FailedBackup\x12\x34\n\ncontinuous\x18\x04 \x01(\x0b\x32 .tombolo._proto.ContinuousBackup\"\x88\x01\n\x10\x43ontinuousBackup\x12\r\n\x05place\x18\x01 \x01(\t\x12\x30\n\x0c\x61rchive_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x33\n\x0frestorable_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"}\n\x0e\x43ompleteBackup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05place\x18\x02 \x01(\t\x12.\n\nbegin_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07records\x18\x04 \x01(\x04\x12\r\n\x05\x62ytes\x18\x05 \x01(\x04\"^\n\x0eVerifiedBackup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05place\x18\x02 \x01(\t\x12/\n\x0bverify_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"]\n\x0c\x46\x61iledBackup\x12\r\n\x05place\x18\x01 \x01(\t\x12-\n\tfail_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07problem\x18\x03 \x01(\t2\x9b\x04\n\rBackupService\x12P\n\tPinRegion\x12 .tombolo._proto.PinRegionRequest\x1a!.tombolo._proto.PinRegionResponse\x12M\n\x08KeepPins\x12\x1f.tombolo._proto.KeepPinsRequest\x1a .tombolo._proto.KeepPinsResponse\x12X\n\x0b\x45xportShard\x12\".tombolo._proto.ExportShardRequest\x1a#.tombolo._proto.ExportShardResponse0\x01\x12\\\n\rExportChanges\x12$.tombolo._proto.ExportChangesRequest\x1a%.tombolo._proto.ExportChangesResponse\x12V\n\x0bImportShard\x12\".tombolo._proto.ImportShardRequest\x1a#.tombolo._proto.ImportShardResponse\x12Y\n\x0cRecordBackup\x12#.tombolo._proto.RecordBackupRequest\x1a$.tombolo._proto.RecordBackupResponseB1\n\ntombolo.v1P\x01Z!tombolo.example/tombolo/tombolov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,45 +45,45 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EXPORTSHARDRESPONSE']._serialized_start=576
   _globals['_EXPORTSHARDRESPONSE']._serialized_end=744
   _globals['_EXPORTCHANGESREQUEST']._serialized_start=747
-  _globals['_EXPORTCHANGESREQUEST']._serialized_end=1012
-  _globals['_EXPORTCHANGESREQUEST_CURSORSENTRY']._serialized_start=919
-  _globals['_EXPORTCHANGESREQUEST_CURSORSENTRY']._serialized_end=995
-  _globals['_CHANGECURSOR']._serialized_start=1014
-  _globals['_CHANGECURSOR']._serialized_end=1064
-  _globals['_EXPORTCHANGESRESPONSE']._serialized_start=1067
-  _globals['_EXPORTCHANGESRESPONSE']._serialized_end=1405
-  _globals['_EXPORTCHANGESRESPONSE_REGIONSENTRY']._serialized_start=1359
-  _globals['_EXPORTCHANGESRESPONSE_REGIONSENTRY']._serialized_end=1405
-  _globals['_NAMESPACECHANGES']._serialized_start=1408
-  _globals['_NAMESPACECHANGES']._serialized_end=1539
-  _globals['_ORIGINMARK']._serialized_start=1542
-  _globals['_ORIGINMARK']._serialized_end=1720
-  _globals['_ORIGINMARK_FRONTIERSENTRY']._serialized_start=1672
-  _globals['_ORIGINMARK_FRONTIERSENTRY']._serialized_end=1720
-  _globals['_NAMESPACECUT']._serialized_start=1723
-  _globals['_NAMESPACECUT']._serialized_end=1898
-  _globals['_BACKUPPOLICY']._serialized_start=1901
-  _globals['_BACKUPPOLICY']._serialized_end=2030
-  _globals['_BACKUPITEMS']._serialized_start=2032
-  _globals['_BACKUPITEMS']._serialized_end=2093
-  _globals['_IMPORTSHARDREQUEST']._serialized_start=2096
-  _globals['_IMPORTSHARDREQUEST']._serialized_end=2377
-  _globals['_IMPORTSHARDRESPONSE']._serialized_start=2379
-  _globals['_IMPORTSHARDRESPONSE']._serialized_end=2494
-  _globals['_RECORDBACKUPREQUEST']._serialized_start=2497
-  _globals['_RECORDBACKUPREQUEST']._serialized_end=2736
-  _globals['_RECORDBACKUPRESPONSE']._serialized_start=2738
-  _globals['_RECORDBACKUPRESPONSE']._serialized_end=2760
-  _globals['_REGIONBACKUPS']._serialized_start=2763
-  _globals['_REGIONBACKUPS']._serialized_end=2978
-  _globals['_CONTINUOUSBACKUP']._serialized_start=2981
-  _globals['_CONTINUOUSBACKUP']._serialized_end=3117
-  _globals['_COMPLETEBACKUP']._serialized_start=3119
-  _globals['_COMPLETEBACKUP']._serialized_end=3244
-  _globals['_VERIFIEDBACKUP']._serialized_start=3246
-  _globals['_VERIFIEDBACKUP']._serialized_end=3340
-  _globals['_FAILEDBACKUP']._serialized_start=3342
-  _globals['_FAILEDBACKUP']._serialized_end=3435
-  _globals['_BACKUPSERVICE']._serialized_start=3438
-  _globals['_BACKUPSERVICE']._serialized_end=3977
+  _globals['_EXPORTCHANGESREQUEST']._serialized_end=1053
+  _globals['_EXPORTCHANGESREQUEST_CURSORSENTRY']._serialized_start=960
+  _globals['_EXPORTCHANGESREQUEST_CURSORSENTRY']._serialized_end=1036
+  _globals['_CHANGECURSOR']._serialized_start=1055
+  _globals['_CHANGECURSOR']._serialized_end=1105
+  _globals['_EXPORTCHANGESRESPONSE']._serialized_start=1108
+  _globals['_EXPORTCHANGESRESPONSE']._serialized_end=1446
+  _globals['_EXPORTCHANGESRESPONSE_REGIONSENTRY']._serialized_start=1400
+  _globals['_EXPORTCHANGESRESPONSE_REGIONSENTRY']._serialized_end=1446
+  _globals['_NAMESPACECHANGES']._serialized_start=1449
+  _globals['_NAMESPACECHANGES']._serialized_end=1580
+  _globals['_ORIGINMARK']._serialized_start=1583
+  _globals['_ORIGINMARK']._serialized_end=1761
+  _globals['_ORIGINMARK_FRONTIERSENTRY']._serialized_start=1713
+  _globals['_ORIGINMARK_FRONTIERSENTRY']._serialized_end=1761
+  _globals['_NAMESPACECUT']._serialized_start=1764
+  _globals['_NAMESPACECUT']._serialized_end=1939
+  _globals['_BACKUPPOLICY']._serialized_start=1942
+  _globals['_BACKUPPOLICY']._serialized_end=2071
+  _globals['_BACKUPITEMS']._serialized_start=2073
+  _globals['_BACKUPITEMS']._serialized_end=2134
+  _globals['_IMPORTSHARDREQUEST']._serialized_start=2137
+  _globals['_IMPORTSHARDREQUEST']._serialized_end=2418
+  _globals['_IMPORTSHARDRESPONSE']._serialized_start=2420
+  _globals['_IMPORTSHARDRESPONSE']._serialized_end=2535
+  _globals['_RECORDBACKUPREQUEST']._serialized_start=2538
+  _globals['_RECORDBACKUPREQUEST']._serialized_end=2777
+  _globals['_RECORDBACKUPRESPONSE']._serialized_start=2779
+  _globals['_RECORDBACKUPRESPONSE']._serialized_end=2801
+  _globals['_REGIONBACKUPS']._serialized_start=2804
+  _globals['_REGIONBACKUPS']._serialized_end=3019
+  _globals['_CONTINUOUSBACKUP']._serialized_start=3022
+  _globals['_CONTINUOUSBACKUP']._serialized_end=3158
+  _globals['_COMPLETEBACKUP']._serialized_start=3160
+  _globals['_COMPLETEBACKUP']._serialized_end=3285
+  _globals['_VERIFIEDBACKUP']._serialized_start=3287
+  _globals['_VERIFIEDBACKUP']._serialized_end=3381
+  _globals['_FAILEDBACKUP']._serialized_start=3383
+  _globals['_FAILEDBACKUP']._serialized_end=3476
+  _globals['_BACKUPSERVICE']._serialized_start=3479
+  _globals['_BACKUPSERVICE']._serialized_end=4018
 # @@protoc_insertion_point(module_scope)

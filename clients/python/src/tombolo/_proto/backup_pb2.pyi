@@ -78,7 +78,7 @@ class ExportShardResponse(_message.Message):
     def __init__(self, cut: _Optional[_Union[NamespaceCut, _Mapping]] = ..., items: _Optional[_Union[BackupItems, _Mapping]] = ..., continued: _Optional[bool] = ..., empty_namespace_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ExportChangesRequest(_message.Message):
-    __slots__ = ("shard", "cursors", "from_now", "namespace_id", "with_marks")
+    __slots__ = ("shard", "cursors", "from_now", "namespace_id", "with_marks", "reader", "release_readers")
     class CursorsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -91,12 +91,16 @@ class ExportChangesRequest(_message.Message):
     FROM_NOW_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     WITH_MARKS_FIELD_NUMBER: _ClassVar[int]
+    READER_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_READERS_FIELD_NUMBER: _ClassVar[int]
     shard: int
     cursors: _containers.MessageMap[int, ChangeCursor]
     from_now: bool
     namespace_id: int
     with_marks: bool
-    def __init__(self, shard: _Optional[int] = ..., cursors: _Optional[_Mapping[int, ChangeCursor]] = ..., from_now: _Optional[bool] = ..., namespace_id: _Optional[int] = ..., with_marks: _Optional[bool] = ...) -> None: ...
+    reader: str
+    release_readers: bool
+    def __init__(self, shard: _Optional[int] = ..., cursors: _Optional[_Mapping[int, ChangeCursor]] = ..., from_now: _Optional[bool] = ..., namespace_id: _Optional[int] = ..., with_marks: _Optional[bool] = ..., reader: _Optional[str] = ..., release_readers: _Optional[bool] = ...) -> None: ...
 
 class ChangeCursor(_message.Message):
     __slots__ = ("frontier", "branches")

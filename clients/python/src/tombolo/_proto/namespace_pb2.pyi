@@ -28,6 +28,17 @@ class Rule(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     RULE_MIN: _ClassVar[Rule]
     RULE_BOUNDED: _ClassVar[Rule]
     RULE_JSON: _ClassVar[Rule]
+
+class LeftOutCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    LEFT_OUT_CAUSE_UNSPECIFIED: _ClassVar[LeftOutCause]
+    LEFT_OUT_CAUSE_NO_TAG: _ClassVar[LeftOutCause]
+    LEFT_OUT_CAUSE_NOT_JSON: _ClassVar[LeftOutCause]
+    LEFT_OUT_CAUSE_MISSING: _ClassVar[LeftOutCause]
+    LEFT_OUT_CAUSE_OBJECT: _ClassVar[LeftOutCause]
+    LEFT_OUT_CAUSE_ARRAY: _ClassVar[LeftOutCause]
+    LEFT_OUT_CAUSE_NO_ELEMENTS: _ClassVar[LeftOutCause]
+    LEFT_OUT_CAUSE_TOO_LARGE: _ClassVar[LeftOutCause]
 RULE_UNSPECIFIED: Rule
 RULE_LWW: Rule
 RULE_SIBLINGS: Rule
@@ -39,6 +50,14 @@ RULE_MAX: Rule
 RULE_MIN: Rule
 RULE_BOUNDED: Rule
 RULE_JSON: Rule
+LEFT_OUT_CAUSE_UNSPECIFIED: LeftOutCause
+LEFT_OUT_CAUSE_NO_TAG: LeftOutCause
+LEFT_OUT_CAUSE_NOT_JSON: LeftOutCause
+LEFT_OUT_CAUSE_MISSING: LeftOutCause
+LEFT_OUT_CAUSE_OBJECT: LeftOutCause
+LEFT_OUT_CAUSE_ARRAY: LeftOutCause
+LEFT_OUT_CAUSE_NO_ELEMENTS: LeftOutCause
+LEFT_OUT_CAUSE_TOO_LARGE: LeftOutCause
 
 class Namespace(_message.Message):
     __slots__ = ("name", "id", "rule", "create_time", "etag", "hold", "policy", "policy_version")
@@ -175,7 +194,7 @@ class ListIndexesResponse(_message.Message):
     def __init__(self, indexes: _Optional[_Iterable[_Union[IndexStatus, _Mapping]]] = ...) -> None: ...
 
 class IndexStatus(_message.Message):
-    __slots__ = ("name", "index", "ready", "built_shards", "shards", "passed_keys", "keys", "bytes")
+    __slots__ = ("name", "index", "ready", "built_shards", "shards", "passed_keys", "keys", "bytes", "left_out", "left_out_counted")
     NAME_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     READY_FIELD_NUMBER: _ClassVar[int]
@@ -184,6 +203,8 @@ class IndexStatus(_message.Message):
     PASSED_KEYS_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
+    LEFT_OUT_FIELD_NUMBER: _ClassVar[int]
+    LEFT_OUT_COUNTED_FIELD_NUMBER: _ClassVar[int]
     name: str
     index: _policy_pb2.Index
     ready: bool
@@ -192,7 +213,21 @@ class IndexStatus(_message.Message):
     passed_keys: int
     keys: int
     bytes: int
-    def __init__(self, name: _Optional[str] = ..., index: _Optional[_Union[_policy_pb2.Index, _Mapping]] = ..., ready: _Optional[bool] = ..., built_shards: _Optional[int] = ..., shards: _Optional[int] = ..., passed_keys: _Optional[int] = ..., keys: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
+    left_out: _containers.RepeatedCompositeFieldContainer[LeftOutKeys]
+    left_out_counted: bool
+    def __init__(self, name: _Optional[str] = ..., index: _Optional[_Union[_policy_pb2.Index, _Mapping]] = ..., ready: _Optional[bool] = ..., built_shards: _Optional[int] = ..., shards: _Optional[int] = ..., passed_keys: _Optional[int] = ..., keys: _Optional[int] = ..., bytes: _Optional[int] = ..., left_out: _Optional[_Iterable[_Union[LeftOutKeys, _Mapping]]] = ..., left_out_counted: _Optional[bool] = ...) -> None: ...
+
+class LeftOutKeys(_message.Message):
+    __slots__ = ("cause", "field", "keys", "at_least")
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    FIELD_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    AT_LEAST_FIELD_NUMBER: _ClassVar[int]
+    cause: LeftOutCause
+    field: str
+    keys: int
+    at_least: bool
+    def __init__(self, cause: _Optional[_Union[LeftOutCause, str]] = ..., field: _Optional[str] = ..., keys: _Optional[int] = ..., at_least: _Optional[bool] = ...) -> None: ...
 
 class DeleteNamespaceRequest(_message.Message):
     __slots__ = ("name", "etag")

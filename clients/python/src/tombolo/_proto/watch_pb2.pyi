@@ -71,6 +71,20 @@ RESET_REASON_HISTORY_GONE: ResetReason
 RESET_REASON_STARTED_OVER: ResetReason
 RESET_REASON_SPLIT: ResetReason
 
+class KeepChangesRequest(_message.Message):
+    __slots__ = ("reader", "watch", "release")
+    READER_FIELD_NUMBER: _ClassVar[int]
+    WATCH_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
+    reader: str
+    watch: WatchRequest
+    release: bool
+    def __init__(self, reader: _Optional[str] = ..., watch: _Optional[_Union[WatchRequest, _Mapping]] = ..., release: _Optional[bool] = ...) -> None: ...
+
+class KeepChangesResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class WatchRequest(_message.Message):
     __slots__ = ("namespace", "start_key", "end_key", "resume_token", "snapshot", "origin_filter", "prefix", "origin_regions", "previous", "checkpoint_interval", "linearizable", "continue_at_splits")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
