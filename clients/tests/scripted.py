@@ -16,10 +16,11 @@ from google.protobuf.json_format import ParseDict
 from google.rpc import error_details_pb2, status_pb2
 
 from support import PATIENCE, free_ports
-from tombolo._proto import cluster_pb2, kv_pb2
+from tombolo._proto import cluster_pb2, kv_pb2, namespace_pb2
 
 _DOT = {"region": 1, "incarnation": 1, "seq": "1"}
 _COMMITTED = {"committed": True, "failedChecks": [], "results": [{"dot": _DOT, "context": ""}]}
+_NAMESPACE = {"namespace": {"name": "default", "id": 1, "rule": "RULE_LWW"}}
 _HTTP_STATUS = {
     "INVALID_ARGUMENT": 400,
     "OUT_OF_RANGE": 400,
@@ -77,7 +78,7 @@ class ScriptedNode:
 
     @contextlib.contextmanager
     def serving(self) -> Iterator[None]:
-        over_grpc = grpc.server(ThreadPoolExecutor(64), [_grpc_cluster(self), _grpc_keys(self)])
+        over_grpc = grpc.server(ThreadPoolExecutor(64), [_grpc_cluster(self), _grpc_namespaces(), _grpc_keys(self)])
         over_grpc.add_insecure_port(self.endpoints[0])
         over_grpc.start()
         with _HttpServer(self) as over_http:
@@ -97,6 +98,12 @@ def _grpc_cluster(node: ScriptedNode) -> Any:
     reply = ParseDict(cluster, cluster_pb2.GetClusterResponse()).SerializeToString()
     methods = {"GetCluster": grpc.unary_unary_rpc_method_handler(lambda *_: reply)}
     return grpc.method_handlers_generic_handler("tombolo.v1.ClusterService", methods)
+
+
+def _grpc_namespaces() -> Any:
+    reply = ParseDict(_NAMESPACE, namespace_pb2.GetNamespaceResponse()).SerializeToString()
+    methods = {"GetNamespace": grpc.unary_unary_rpc_method_handler(lambda *_: reply)}
+    return grpc.method_handlers_generic_handler("tombolo.v1.NamespaceService", methods)
 
 
 def _grpc_keys(node: ScriptedNode) -> Any:
@@ -148,9 +155,15 @@ class _HttpServer(ThreadingHTTPServer):
 
 
 class _HttpHandler(BaseHTTPRequestHandler):
-    """Serves `:commit`, `:batchGet` and `:awaitReplication`."""
+    """Serves a namespace, `:commit`, `:batchGet` and `:awaitReplication`."""
 
     server: _HttpServer
+
+    def do_GET(self) -> None:
+        if self.path.startswith("/v1/namespaces/"):
+            self._respond(_NAMESPACE, None)
+        else:
+            self.send_error(501)
 
     def do_POST(self) -> None:
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
@@ -168,8 +181,10 @@ class _HttpHandler(BaseHTTPRequestHandler):
             key = base64.urlsafe_b64decode(request["keysBase64"][0] + "==")
             failure = self.server.node.attempt(key, "")
             reply = {"results": [{"key": key.decode(), "versions": [], "context": ""}]}
-        if failure is SILENCE:
-            return
+        if failure is not SILENCE:
+            self._respond(reply, failure)
+
+    def _respond(self, reply: dict[str, Any], failure: Failure | None) -> None:
         if failure:
             reply = {"code": failure.code, "reason": failure.reason, "message": "scripted", "details": failure.metadata}
         body = json.dumps(reply).encode()

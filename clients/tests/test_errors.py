@@ -214,11 +214,11 @@ def test_keys_go_only_to_a_region_that_holds_them(driver: Driver, scripted: Scri
     refusal = TABLE[reason].of_read()
 
     def expect_refusal(call: str, key: str) -> None:
-        error = failure(db.send(call, key=key, prefix=key, index="by", changes=[[key, 1]]))
+        error = failure(db.send(call, key=key, prefix=key, index="by", changes=[[key, 1]], ttl_ms=1000))
         assert (error.reason, error.outcome) == (reason, "not_applied"), call
 
     scripted.scripts = {"secret": [], "held": [], "moved": [refusal]}
-    for call in ("put", "get", "delete", "scan", "query", "transaction", "mirror"):
+    for call in ("put", "get", "delete", "touch", "scan", "query", "transaction", "mirror"):
         scripted.holder_script = [refusal] * 10
         expect_refusal(call, "secret")
 
