@@ -84,6 +84,8 @@ impl RequestId {
     pub const REPEATABLE_SECONDS: u64 = 600;
     /// The numbers from here on are generated, and carry their time. The number of a text is always lower.
     const FIRST_GENERATED: u64 = 1 << 63;
+    /// The beginning of 2026. A number with an earlier time is one that a program has chosen at random.
+    const FIRST_SECOND: u64 = 1_767_225_600;
     /// The bits of a generated number that count the requests of one second.
     const COUNTER_BITS: u32 = 24;
 
@@ -99,10 +101,9 @@ impl RequestId {
 
     /// Whether it was generated so long ago that its result may be gone, and a repeat could execute again.
     pub fn is_too_old(self, unix_seconds: u64) -> bool {
-        let time = self.number.checked_sub(Self::FIRST_GENERATED);
-        time.is_some_and(|time| {
-            (time >> Self::COUNTER_BITS) + Self::REPEATABLE_SECONDS < unix_seconds
-        })
+        let seconds = self.number.saturating_sub(Self::FIRST_GENERATED) >> Self::COUNTER_BITS;
+        (Self::FIRST_SECOND..unix_seconds.saturating_sub(Self::REPEATABLE_SECONDS))
+            .contains(&seconds)
     }
 }
 

@@ -196,7 +196,9 @@ async fn a_detached_copy_accepts_neither_the_certificates_nor_the_tokens_of_its_
     let restored = start_in("empty", "staging", &detached);
     restored.process.wait_for_output("node started").await;
     as_admin(&restored, "staging", "backup restore backups").await.succeeds();
-    as_admin(&restored, "staging", "get k -o raw").await.shows("v");
+    let own = as_admin(&restored, "staging", create_token).await.succeeds();
+    as_admin(&restored, "staging", "backup restore backups").await.succeeds();
+    call(&restored, "staging", "get k -o raw").env("TOMBOLO_TOKEN", own.trim()).await.shows("v");
     let get = call(&restored, "staging", "get k -o raw").env("TOMBOLO_TOKEN", inherited.trim());
     let refusal = get.await.text();
     assert!(refusal.contains("revoked"), "{refusal}");

@@ -140,10 +140,11 @@ pub(super) async fn restore_region(
     for shard in order {
         admin.import_part(v1::ImportShardRequest { shard, ..finish.clone() }).await?;
     }
-    if has_changed && cluster.detached && cluster.cluster_id != summary.cluster_id {
-        revoke_tokens(client).await.map_err(|error| {
-            let place = "the backup is restored, but the original's access tokens still work in this copy: \
-                         revoke those that `tombolo ctl access token list` shows";
+    if cluster.detached && cluster.cluster_id != summary.cluster_id {
+        // A repeated command spares the tokens that the copy has created since.
+        let until = (!has_changed).then(|| summary.completed());
+        revoke_tokens(client, until).await.map_err(|error| {
+            let place = "the original's access tokens still work in this copy; repeat the command";
             Failure::Client { place: place.to_owned(), error }
         })?;
     }
@@ -173,12 +174,18 @@ pub(super) async fn restore_region(
     Ok(if !has_peers && super::policies::is_incomplete(summary) { Exit::Other } else { Exit::Ok })
 }
 
-/// After a restore, all tokens are those of the backup.
-async fn revoke_tokens(client: &Client) -> Result<(), tombolo_client::Error> {
+/// Revokes all tokens, or those that were created until a time.
+async fn revoke_tokens(
+    client: &Client,
+    until: Option<std::time::SystemTime>,
+) -> Result<(), tombolo_client::Error> {
     let admin = client.admin();
     // Also those of a disabled owner, who may be enabled again.
     for token in admin.list_tokens(None).await? {
-        admin.revoke_token(token.id).await?;
+        let created = token.create_time.and_then(|time| time.try_into().ok());
+        if until.is_none() || created <= until {
+            admin.revoke_token(token.id).await?;
+        }
     }
     Ok(())
 }

@@ -170,8 +170,8 @@ pub(super) fn reverse<S: ShardState>(
             let Some(own) = result.executions().next().filter(|_| !orphans.is_empty()) else {
                 continue;
             };
-            let is_alone =
-                matches!(&result.answer, Answer::Written { results, .. } if results.len() == 1);
+            let is_alone = result.spread().is_none()
+                && matches!(&result.answer, Answer::Written { results, .. } if results.len() == 1);
             for addition in std::mem::take(&mut trail.additions) {
                 let key = shares.get(&addition.share).copied();
                 let offset = addition.seq.saturating_sub(own.seq);

@@ -55,8 +55,10 @@ pub(in crate::execute) fn reverse<S: ShardState>(
     }
     let is_finished = list.entries.len() <= REVERSALS_KEPT;
     if has_changed {
+        // A new leader may write at an earlier level for a moment.
+        let has_marker = share.reversals.iter().any(|reversal| reversal.added_seq == 0);
         share.reversals = list.entries;
-        if 0 < list.last_dropped && level::STAND_INS <= plan.level() {
+        if 0 < list.last_dropped && (has_marker || level::STAND_INS <= plan.level()) {
             share.reversals.push(Reversal { added_seq: 0, seq: list.last_dropped, amount: 0 });
         }
         write_share(plan, record, key.clone(), share);

@@ -137,6 +137,28 @@ fn the_winner_keeps_its_addition_after_the_other_share_has_forgotten_its_reversa
 }
 
 #[test]
+fn the_winner_of_a_part_allows_for_other_numbers_in_the_whole_commit() {
+    let [mut us, mut eu, _] = regions_at(crate::level::STAND_INS);
+    eu.add_as(0, 70);
+    let id = RequestId { client: 7, number: 1 };
+    let commit = || vec![on("a", &[], Action::Add(1)), on("k", &[], Action::Add(5))];
+    us.request(Some(id), commit());
+    eu.request(Some(id), commit());
+    eu.pull(&us);
+    us.pull(&eu);
+    // As if `us` had split first, and this were the child with `k`.
+    let part = us.state.requests.get_mut(&id).unwrap();
+    let crate::command::Answer::Written { first, results } = &mut part.answer else { panic!() };
+    results.remove(0);
+    *first = Some(results[0].dot);
+    let trail = part.trail.as_mut().unwrap();
+    trail.additions.remove(0);
+    trail.spread = crate::command::Spread::of(&[1, 2]);
+    us.close(&eu);
+    assert_eq!(us.read("k", &[]), [Value::Counter(75)]);
+}
+
+#[test]
 fn the_winner_keeps_its_addition_if_the_other_one_was_deleted() {
     let [mut us, mut eu, _] = regions_at(crate::level::STAND_INS);
     us.add_as(1, 5);
