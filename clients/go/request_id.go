@@ -20,6 +20,8 @@ const requestsPerClient = 16384
 const (
 	firstGenerated = 1 << 63
 	counterBits    = 24
+	// The beginning of 2026. A number with an earlier time is one that a program has chosen at random.
+	firstSecond = 1_767_225_600
 )
 
 // RequestID identifies a write. For ten minutes after its generation, a repeat with the same id returns the first
@@ -62,7 +64,7 @@ func refuseLateRepeat(request proto.Message) *Error {
 		return nil
 	}
 	generatedAt := int64((write.GetRequestId().Number - firstGenerated) >> counterBits)
-	if time.Now().Unix() <= generatedAt+int64(maxTimeout.Seconds()) {
+	if generatedAt < firstSecond || time.Now().Unix() <= generatedAt+int64(maxTimeout.Seconds()) {
 		return nil
 	}
 	err := refused(codes.FailedPrecondition, ErrRequestIDTooOld, "the request id is more than ten minutes old, so a repeat could "+

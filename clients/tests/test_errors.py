@@ -139,7 +139,7 @@ def test_a_doubtful_write_stays_unknown_without_the_metadata_retry(driver: Drive
     cases = [
         case("put", row, [Failure(row.code, row.reason), refusal], final="unknown", retried=retried)
         for row in TABLE.values()
-        if row.write == "may stand"
+        if row.write == "may stand" and row.reason != "REQUEST_ID_TOO_OLD"  # Those servers lack it.
     ]
     check(driver, scripted, cases)
 
@@ -199,6 +199,8 @@ def test_a_repeat_takes_effect_once_or_is_refused_as_too_old(db: Handle, key: st
     assert (error.reason, error.outcome) == ("REQUEST_ID_TOO_OLD", "unknown")
     assert "idempotency key" in str(error)
     assert counters("counter", key=key) == "1"
+    # A program may have chosen this number at random, because its time is before the first release.
+    assert counters("incr", key=key, amount="1", request_id=generated_id(int(time.time()) - 1000)) == "2"
 
 
 def test_retries_end_when_their_id_becomes_too_old(drivers: list[Driver], scripted: ScriptedNode) -> None:

@@ -17,6 +17,8 @@ let lastNumber = 0n;
 const FIRST_GENERATED = 1n << 63n;
 const COUNTER_BITS = 24n;
 const REPEATABLE_SECONDS = 600n;
+/** The beginning of 2026. A number with an earlier time is one that a program has chosen at random. */
+const FIRST_SECOND = 1_767_225_600n;
 
 function unixSeconds(): bigint {
   return BigInt(Math.floor(Date.now() / 1000));
@@ -32,7 +34,7 @@ export function newRequestId(): string {
 /** The error for a repeat whose id was generated so long ago that its result may be gone. */
 export function lateRepeat(id: string): TomboloError | undefined {
   const generatedAt = (BigInt(encodeRequestId(id).number) - FIRST_GENERATED) >> COUNTER_BITS;
-  if (generatedAt < 0n || unixSeconds() <= generatedAt + REPEATABLE_SECONDS) return undefined;
+  if (generatedAt < FIRST_SECOND || unixSeconds() <= generatedAt + REPEATABLE_SECONDS) return undefined;
   const message =
     'the request id is more than ten minutes old, so a repeat could execute the write again; read the key instead, ' +
     'and give writes that are repeated so late an idempotency key, which lasts a day';

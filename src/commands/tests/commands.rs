@@ -446,7 +446,8 @@ async fn a_write_of_unknown_outcome_can_be_repeated_with_its_request_id() {
     let lost = line("put k v --request-id 4711-3 -o json").at(&region).await;
     assert_snapshot!(lost.err, @r#"{"code":"INTERNAL","reason":"","message":"disk","details":{"outcome":"unknown","request_id":"4711-3"}}"#);
     let sent = region.calls("put").len();
-    let late = line(&format!("put k v --request-id 4711-{}", 1_u64 << 63)).at(&region).await;
+    let number = region.calls("put")[0].request_id.expect("an id").number - (601 << 24);
+    let late = line(&format!("put k v --request-id 4711-{number}")).at(&region).await;
     assert!(late.err.contains("(REQUEST_ID_TOO_OLD); whether the write was applied is unknown"));
     assert!(!late.err.contains("repeat the command"), "{}", late.err);
     assert_eq!(region.calls("put").len(), sent);

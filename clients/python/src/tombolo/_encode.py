@@ -135,13 +135,15 @@ def request_id(namespace: str, key: bytes, text: str) -> RequestId:
 _FIRST_GENERATED = 1 << 63
 _COUNTER_BITS = 24
 _REPEATABLE_SECONDS = 600
+# The beginning of 2026. A number with an earlier time is one that a program has chosen at random.
+_FIRST_SECOND = 1_767_225_600
 
 
 def is_too_old(request_id: RequestId) -> bool:
     """Whether it was generated so long ago that its result may be gone."""
     _, number = request_id
     generated_at = (number - _FIRST_GENERATED) >> _COUNTER_BITS
-    return 0 <= generated_at < int(time.time()) - _REPEATABLE_SECONDS
+    return _FIRST_SECOND <= generated_at < int(time.time()) - _REPEATABLE_SECONDS
 
 
 class RequestIds:
