@@ -110,7 +110,7 @@ Examples:
         /// Encrypt to the public keys in this file, one per line
         #[arg(long, value_name = "FILE")]
         recipients_file: Vec<PathBuf>,
-        /// Only tell the region that it is no longer followed, which ends its alerts
+        /// Only tell the region that it is no longer followed; it ends its alerts, and keeps no more changes for a follower
         #[arg(long, conflicts_with = "place")]
         forget: bool,
         #[command(flatten)]
@@ -330,8 +330,8 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             return Ok(exit);
         }
         BackupCommand::Follow { place: None, .. } => {
-            let report = Report::Continuous(v1::ContinuousBackup::default());
-            connection.admin(io).await?.record_backup(report).await?;
+            let (client, _) = connection.connect(io, Some(TIMEOUT)).await?;
+            Box::pin(follow::forget(&client)).await?;
         }
         BackupCommand::Follow {
             place: Some(place),

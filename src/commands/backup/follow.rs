@@ -12,13 +12,16 @@ use tombolo_archive::{
     Archive, Error, FollowOptions, Follower, Round, check_encryption, instant, millis, show,
 };
 use tombolo_backup::{Begin, Chain, Plans, Recipients, Target, delete_backup, delete_old};
-use tombolo_client::Client;
+use tombolo_client::{
+    Client,
+    proto::{ContinuousBackup, ExportChangesRequest, record_backup_request::Report},
+};
 use tombolo_core::split::ShardMap;
 use tombolo_text::Warning;
 
 use super::{
     create::{Create, ask_region, begin_of},
-    protection, status,
+    map_of_region, protection, status,
 };
 use crate::consent::Consent;
 use crate::exit::{Exit, Failure};
@@ -388,6 +391,21 @@ impl Follow<'_> {
             .unwrap_or_default();
         Ok(Plans(target).delete_before(region, chains[needed].begun() - CHAIN_AGE_MAX).await?)
     }
+}
+
+/// Tells the region that it is no longer followed.
+pub(super) async fn forget(client: &Client) -> Result<(), Failure> {
+    client.admin().record_backup(Report::Continuous(ContinuousBackup::default())).await?;
+    for shard in map_of_region(&client.cluster().await?).groups() {
+        let request = ExportChangesRequest {
+            shard: shard.0.into(),
+            from_now: true,
+            release_readers: true,
+            ..Default::default()
+        };
+        client.admin().export_changes(request).await?;
+    }
+    Ok(())
 }
 
 /// The follower refuses only a missing option.

@@ -24,8 +24,8 @@ use crate::output::{Format, MessageJson, json_list, show_timestamp, table_with_o
 
 /// Limit on a report. The region may be the reason why a backup failed.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// A reader's name has at most 128 bytes.
-const READER_PLACE_BYTES_MAX: usize = 120;
+/// Of the name of a reader of the change log.
+const READER_BYTES_MAX: usize = 128;
 
 /// Reports the outcome of a backup. If the region does not record it, the command prints the reason
 /// and does not fail.
@@ -101,8 +101,8 @@ fn damage_prefix(backup: &str) -> String {
 /// The name under which the region keeps its change log for the follower of a place.
 pub(super) fn reader_name(place: &str) -> String {
     let place = public_place(place);
-    let start = place.ceil_char_boundary(place.len().saturating_sub(READER_PLACE_BYTES_MAX));
-    format!("backup {}", &place[start..])
+    let start = place.ceil_char_boundary(place.len().saturating_sub(READER_BYTES_MAX));
+    place[start..].to_owned()
 }
 
 /// The place as others may see it: an absolute path, or a URL without credentials.

@@ -64,7 +64,7 @@ async fn a_new_chain_follows_a_lost_segment_and_damage_that_a_verification_finds
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_region_keeps_its_log_for_a_follower_that_is_away() {
+async fn the_region_keeps_its_log_for_a_follower_that_is_away_until_it_is_forgotten() {
     let cluster = Cluster::start_configured(&[("us", 1)], 1, |config| {
         config.watch.history_bytes = 0;
         config.watch.history_time = Duration::ZERO;
@@ -79,8 +79,15 @@ async fn the_region_keeps_its_log_for_a_follower_that_is_away() {
     client.namespace("default").put("key", "bad").await.unwrap();
     cluster.nodes[0].running().shards().collect_now().await;
 
-    let _follower = place.run("backup follow", "--interval 200ms").spawn();
+    let follower = place.run("backup follow", "--interval 200ms").spawn();
     place.wait_for(&time).await;
     assert_eq!(place.restore(&client, &time, "copy").await["key"], "good");
+
+    drop(follower);
+    cluster.command("us", "backup follow --forget").await.succeeds();
+    client.namespace("default").put("key", "unread").await.unwrap();
+    cluster.nodes[0].running().shards().collect_now().await;
+    let follower = place.run("backup follow", "--interval 200ms").spawn();
+    follower.wait_for_output("has a gap after").await;
     cluster.stop().await;
 }
