@@ -506,7 +506,9 @@ impl Reason {
     pub const fn write_outcome(self) -> Option<&'static str> {
         match (self, self.retry()) {
             (Self::AckRegionsPending, _) => Some("stands"),
-            (Self::Internal, _) | (_, Retry::SameRequestId) => Some(MAY_STAND),
+            (Self::Internal | Self::RequestIdTooOld, _) | (_, Retry::SameRequestId) => {
+                Some(MAY_STAND)
+            }
             _ => None,
         }
     }

@@ -33,6 +33,8 @@ impl Node {
         let node = Self { address: free_address(), replies: Arc::default() };
         let listener = runtime.block_on(TcpListener::bind(&node.address)).expect("bound");
         runtime.spawn(node.clone().serve(listener));
+        // Commands ask whether the region holds a namespace.
+        node.set("AwaitReplication", "{}");
         node
     }
 
