@@ -67,6 +67,8 @@ pub(super) struct Replay {
     copies: BTreeSet<Dot>,
     /// The values that removed writes have written.
     removed_values: BTreeSet<Dot>,
+    /// The marks that other writes have left for removed fields of a document.
+    other_removals: BTreeSet<Dot>,
     /// The deadlines of all writes, in milliseconds, and whether a policy has given each to a write of an undo.
     deadlines: BTreeMap<u64, bool>,
     /// The first removed write of each actor.
@@ -124,6 +126,7 @@ impl Replay {
             touched: BTreeSet::new(),
             copies: BTreeSet::new(),
             removed_values: BTreeSet::new(),
+            other_removals: BTreeSet::new(),
             deadlines: BTreeMap::new(),
             removed: Vec::new(),
             others: Vec::new(),
@@ -343,6 +346,9 @@ impl Replay {
     fn note_change(&mut self, write: &Delta, element: Option<&Element>, class: Class) {
         self.touched.insert(write.key.clone());
         self.copies.extend((class == Class::Undo).then_some(write.sibling.dot));
+        if write.sibling.content == Content::Removed {
+            self.other_removals.insert(write.sibling.dot);
+        }
         if !self.rule.is_typed() {
             self.touches.note(&write.sibling);
         }

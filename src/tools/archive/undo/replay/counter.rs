@@ -24,9 +24,10 @@ use super::{Class, Event, deadline_in, timeline::Timeline};
 struct KeptCount {
     /// The last addition to an earlier count.
     follows: u64,
-    /// With the number of the addition that has given it.
-    expire: Option<(u64, HybridTime)>,
-    touches: Timeline<HybridTime>,
+    /// By the additions that have written them. A touch takes precedence.
+    deadlines: BTreeMap<u64, HybridTime>,
+    /// A deletion ends the touches that it has seen.
+    touches: Timeline<Option<HybridTime>>,
 }
 
 /// Its numbers are those of its owner's writes.
@@ -106,8 +107,8 @@ impl KeptShare {
         let known = seen.get(owner);
         let (&since, count) = self.counts.range(..=known).next_back()?;
         let last = self.additions.range(since..=known).next_back().map_or(since, |(&seq, _)| seq);
-        let given = count.expire.filter(|&(seq, _)| seq <= known).map(|(_, deadline)| deadline);
-        let deadline = count.touches.seen_by(seen).into_iter().max().or(given);
+        let given = count.deadlines.range(..=known).next_back().map(|(_, &deadline)| deadline);
+        let deadline = count.touches.seen_by(seen).into_iter().flatten().max().or(given);
         (upto(&self.deleted, seen) < last && deadline.is_none_or(|deadline| time < deadline))
             .then_some((since, deadline))
     }
@@ -118,7 +119,8 @@ impl KeptShare {
             self.counts.insert(seq, KeptCount { follows, ..KeptCount::default() });
         }
         if let Some(count) = self.counts.values_mut().next_back() {
-            count.expire = count.expire.or(deadline.map(|deadline| (seq, deadline)));
+            let last = count.deadlines.values().next_back().copied();
+            count.deadlines.extend(deadline.filter(|_| deadline != last).map(|new| (seq, new)));
         }
         *self.additions.entry(seq).or_default() += amount;
     }
@@ -126,6 +128,9 @@ impl KeptShare {
     fn delete(&mut self, dot: Dot, seen: &VersionVector, last: u64) {
         if upto(&self.deleted, seen) < last {
             self.deleted.add(dot, seen, last);
+            if let Some((_, count)) = self.counts.range_mut(..=last).next_back() {
+                count.touches.add(dot, seen, None);
+            }
         }
     }
 }
@@ -200,7 +205,7 @@ impl Counter {
                 for (&actor, share) in &mut self.shares {
                     if let Some((since, _)) = share.count(actor, &seen, event.made) {
                         let count = share.counts.entry(since).or_default();
-                        count.touches.add(write.dot, &seen, expire);
+                        count.touches.add(write.dot, &seen, Some(expire));
                     }
                 }
             }

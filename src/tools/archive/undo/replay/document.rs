@@ -107,6 +107,7 @@ impl Replay {
                 "a later write has created the document anew; if it was a patch, the earlier fields are missing",
             );
         }
+        self.settle_removals(event);
         let writes = || event.writes.iter().map(|write| &write.0);
         let copies = || writes().filter(|write| write.sibling.content.is_restated());
         let written = BTreeSet::from_iter(writes().map(|write| &write.key));
@@ -124,7 +125,8 @@ impl Replay {
             let is_put = has_copies
                 && ((given.is_none() && found.flatten().is_some())
                     || self.actual_roots.deadlines(event).all(|deadline| deadline == given));
-            if !is_put && (has_copies || (may_be_put && deadline != given)) {
+            let may_be_touch = has_copies || (event.writes.len() == 1 && given.is_some());
+            if !is_put && may_be_put && (may_be_touch || deadline != given) {
                 return Err(MAY_BE_PUT);
             }
             self.drop_expired_fields(event);
@@ -142,12 +144,31 @@ impl Replay {
         if may_be_put && (lacks_field || has_other_copy || deadline != given) {
             return Err(MAY_BE_PUT);
         }
-        if lacks_field && event.writes.len() == 1 {
+        // Any edit removes the copies that such a mark hides.
+        let removes_again = writes().any(|write| {
+            !write.sibling.content.is_present()
+                && write.supersedes.iter().any(|dot| self.other_removals.contains(dot))
+                && self.kept.get(&write.key).into_iter().flatten().any(|held| is_seen(event, held))
+        });
+        if removes_again || (lacks_field && event.writes.len() == 1) {
             return Err(
                 "a later patch may have meant to remove a field that a selected write had removed",
             );
         }
         Ok(Edit { deadline, assigns_copies: false })
+    }
+
+    /// Of a copy and a concurrent removal, an edit keeps what readers see. Another write may have done that in its place.
+    fn settle_removals(&mut self, event: &Event) {
+        let is_merged = self.kept_roots.deadlines(event).count() > 1;
+        let is_mark =
+            |held: &Sibling| held.content == Content::Removed && event.seen.covers(held.dot);
+        let is_copy = |held: &Sibling| held.content.is_restated() && event.seen.covers(held.dot);
+        for values in self.kept.values_mut() {
+            if values.iter().any(is_mark) && values.iter().any(is_copy) {
+                values.retain(|held| if is_merged { !is_copy(held) } else { !is_mark(held) });
+            }
+        }
     }
 
     /// For an edit that would have created the document.

@@ -18,8 +18,8 @@ pub(super) struct Siblings {
     /// For each value that is selected or was written by an undo, the values that are replaced with it.
     stands_for: BTreeMap<Dot, BTreeSet<Dot>>,
     selected: BTreeSet<Dot>,
-    /// For each kept value that a removed write has replaced: that write, and the writes of undos since.
-    hidden: BTreeMap<Dot, (Dot, Vec<Dot>)>,
+    /// For each kept value, the removed writes that have replaced it, each with the writes of undos since.
+    hidden: BTreeMap<Dot, Vec<(Dot, Vec<Dot>)>>,
 }
 
 impl Siblings {
@@ -40,7 +40,12 @@ impl Siblings {
         match class {
             Class::Expiry => {}
             Class::Removed => {
-                self.hidden.extend(replaced.iter().map(|&value| (value, (dot, Vec::new()))));
+                for &value in &replaced {
+                    let known = self.hidden.entry(value).or_default();
+                    if !known.iter().any(|(by, undos)| by.actor == dot.actor && undos.is_empty()) {
+                        known.push((dot, Vec::new()));
+                    }
+                }
                 self.stands_for.insert(dot, replaced);
             }
             Class::Undo => {
@@ -52,9 +57,22 @@ impl Siblings {
                 };
                 replaced.extend(kept.iter().filter(is_original).map(|held| held.dot));
                 self.stands_for.insert(dot, replaced);
-                self.hidden.values_mut().for_each(|(_, undos)| undos.push(dot));
+                self.hidden.values_mut().flatten().for_each(|(_, undos)| undos.push(dot));
             }
             Class::Kept => {
+                let (same, others): (Vec<_>, Vec<_>) = kept
+                    .iter()
+                    .filter(|held| replaced.contains(&held.dot))
+                    .partition(|held| held.content.data() == write.sibling.content.data());
+                let was_hidden = |held: &&Sibling| {
+                    !named.contains(&held.dot) && !held.content.has_expired(event.made)
+                };
+                if write.sibling.content.expire().is_some()
+                    && !same.is_empty()
+                    && others.iter().any(was_hidden)
+                {
+                    return Err("a later touch would have found several values");
+                }
                 kept.retain(|held| !replaced.contains(&held.dot));
                 self.hidden.retain(|value, _| !replaced.contains(value));
                 kept.extend(write.sibling.content.is_present().then(|| write.sibling.clone()));
@@ -69,7 +87,7 @@ impl Siblings {
                         .hidden
                         .get(&held.dot)
                         .filter(|_| !held.content.has_expired(event.made));
-                    hidden.is_some_and(|(by, undos)| {
+                    hidden.into_iter().flatten().any(|(by, undos)| {
                         event.seen.covers(*by) && !undos.iter().any(|&undo| event.seen.covers(undo))
                     })
                 };

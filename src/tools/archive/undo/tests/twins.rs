@@ -67,9 +67,16 @@ pub(super) fn send(
     }
     write.operations.iter_mut().for_each(|operation| operation.context.clone_from(&context));
     write.mutations.iter_mut().for_each(|mutation| mutation.context.clone_from(&context));
+    // A deletion with a context is not logged over an expired value.
+    let has_expired = records(world, region, key.as_bytes()).iter().any(|(_, record)| {
+        record
+            .siblings()
+            .iter()
+            .any(|held| held.content.is_expiry() || held.content.has_expired(now))
+    });
     match world.execute(region, shard_of(key), &Command::Write(write)) {
         (Outcome::Write(Ok(WriteOutcome::Written(results))), count) => {
-            count > 0 || !results[0].conflict
+            count > 0 || !(results[0].conflict || has_expired)
         }
         _ => false,
     }
@@ -229,14 +236,16 @@ impl Twins {
         let read = self.reads.remove(&(region, request.key)).filter(|_| !is_blind);
         let Some(LastRead { contexts: [real, twin], logged }) = read else { return [None, None] };
         let rule = self.worlds[0].rule;
+        let changes = self.worlds[0].logs[region][logged..].iter().map(|(.., change)| change);
+        let mut users = changes
+            .filter(|change| user_key(rule, &change.deltas[0].key) == request.key)
+            .map(|change| &change.stamp.as_ref().unwrap().user);
         if rule == Rule::Siblings {
-            return [real, twin];
+            // A context does not cover the values that an undo has written since, so these stay as siblings.
+            return if users.any(|user| user == "admin") { [None, None] } else { [real, twin] };
         }
         // Changes do not have their contexts. So a deletion that finds nothing counts for all good writes of its region.
-        let is_outdated = self.worlds[0].logs[region][logged..].iter().any(|(.., change)| {
-            let user = &change.stamp.as_ref().unwrap().user;
-            user_key(rule, &change.deltas[0].key) == request.key && user != "bad" && user != "worse"
-        });
+        let is_outdated = users.any(|user| user != "bad" && user != "worse");
         match rule {
             _ if is_outdated || self.mix == Mix::Plain => [None, None],
             Rule::Lww => [real, context(&self.worlds[1], region, request.key.as_bytes())],
@@ -396,7 +405,7 @@ fn counters_become_what_the_good_writes_make_them() {
 
 #[test]
 fn siblings_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Siblings, [50, 50]);
+    holds_for(Rule::Siblings, [50, 60]);
 }
 
 #[test]
@@ -411,7 +420,7 @@ fn maps_become_what_the_good_writes_make_them() {
 
 #[test]
 fn documents_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Json, [50, 70]);
+    holds_for(Rule::Json, [50, 80]);
 }
 
 #[test]
