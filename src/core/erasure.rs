@@ -169,6 +169,11 @@ impl ErasureSet {
         !self.times.is_empty()
     }
 
+    /// The time of the last erasure of any kind.
+    pub fn last_time(&self) -> Option<HybridTime> {
+        self.times.values().flat_map(BTreeMap::values).copied().max().max(self.expired)
+    }
+
     /// The time of the last erasure of expired values.
     pub const fn expired_until(&self) -> Option<HybridTime> {
         self.expired

@@ -16,8 +16,8 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 pub const LIFETIME_MS: u64 = 7 * DAY_MS;
 /// How long an erasure waits for a reader.
 pub const ERASURE_WAIT_MS: u64 = DAY_MS;
-/// The most readers of one shard.
-pub const READERS_MAX: usize = 1000;
+/// The most watchers of one namespace, and the most followers.
+pub const READERS_MAX: usize = 100;
 
 /// What a reader has stored for good, and so will not ask for again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,9 +49,10 @@ impl Readers {
         }
     }
 
-    /// Keeps the readers that have renewed their registration within `age_ms`.
+    /// Keeps the readers that have renewed their registration within `age_ms`. The clock may have been ahead then.
     pub fn retain_recent(&mut self, now: HybridTime, age_ms: u64) {
-        self.0.retain(|_, reader| now.physical_ms() <= reader.renewed.physical_ms() + age_ms);
+        self.0
+            .retain(|_, reader| now.physical_ms().abs_diff(reader.renewed.physical_ms()) <= age_ms);
     }
 
     /// The part of `upto` that no reader needs any more. A reader that lacks `trimmed` writes must start over anyway.

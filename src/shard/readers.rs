@@ -29,7 +29,7 @@ pub(crate) async fn readers_of(shard: &Shard) -> Result<Readers, ShardError> {
 }
 
 /// Registers a reader, or releases it if `read` is `None`. A position within `pause` of the last one is not stored. Only on
-/// the leader. Returns false if the shard has no room for another reader. Does nothing below release level 6.
+/// the leader. Returns false if too many names have the same part before their first slash. Does nothing below release level 6.
 ///
 /// # Errors
 /// See [`ShardError`]. Safe to repeat.
@@ -46,11 +46,14 @@ pub async fn register_reader(
     }
     let Readers(readers) = readers_of(shard).await?;
     let renewed = shard.clock().now();
+    let is_of_group = |other: &&String| other.split('/').next() == name.split('/').next();
     let is_due = match (readers.get(name), &read) {
         (None, None) => false,
-        (None, Some(_)) if READERS_MAX <= readers.len() => return Ok(false),
+        (None, Some(_)) if READERS_MAX <= readers.keys().filter(is_of_group).count() => {
+            return Ok(false);
+        }
         (Some(stored), Some(read)) => {
-            let age_ms = renewed.physical_ms().saturating_sub(stored.renewed.physical_ms());
+            let age_ms = renewed.physical_ms().abs_diff(stored.renewed.physical_ms());
             let interval = if stored.read == *read { RENEWAL_INTERVAL } else { pause };
             interval <= Duration::from_millis(age_ms)
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures::{Stream, StreamExt as _, stream};
 use tombolo_client::proto::Verb;
 use tombolo_proto::v1::RPC_PATHS;
-use tombolo_testing::{Cluster, TIMEOUT, channel, create_user, grant, with_token};
+use tombolo_testing::{Cluster, TIMEOUT, channel, create_user, encrypted, grant, with_token};
 use tonic::{
     Code, Request, Response, Status, Streaming,
     client::Grpc,
@@ -62,7 +62,7 @@ async fn open_to(channel: &Channel, secret: Option<&str>) -> BTreeSet<&'static s
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_grant_opens_these_rpcs_and_no_others() {
-    let mut cluster = Cluster::start(&[("us", 1)], 1).await;
+    let mut cluster = Cluster::start_configured(&[("us", 1)], 1, encrypted).await;
     let client = cluster.client("us").await;
     let (_, user) = create_user(&client, "user", vec![]).await;
     let (_, observer) = create_user(&client, "observer", vec![grant(Verb::Observe, "", "")]).await;
@@ -137,7 +137,9 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
     assert_eq!(open_to(&channel, Some(&operator)).await, expected);
     for (secret, sees_keys) in [(&user, false), (&observer, true)] {
         let reply = connect(&cluster, "us", secret).await.admin().cluster().await.unwrap();
-        assert_eq!(reply.nodes[0].encryption.is_some(), sees_keys);
+        let keys = reply.nodes[0].encryption.as_ref().unwrap();
+        assert!(keys.encrypted, "every user may learn that");
+        assert_eq!(!keys.master_key_id.is_empty(), sees_keys);
     }
     cluster.stop().await;
 }

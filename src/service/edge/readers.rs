@@ -31,7 +31,7 @@ pub async fn register(
         Ok(true) => Ok(()),
         Ok(false) => Err(Reason::RequestInvalid.status(
             format!(
-                "shard {} has {READERS_MAX} registered readers, the limit; release one",
+                "shard {} has {READERS_MAX} such readers, the limit; release one",
                 shard.id()
             ),
             &[],

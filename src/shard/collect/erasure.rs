@@ -180,7 +180,9 @@ impl Steps<'_> {
         };
         let is_early =
             |time| moment.at.elapsed() < time && !shard.store().trimmed(id).covers_all(upto);
-        if is_early(READ_TIME) || self.awaits_reader(upto, moment.at).await? {
+        if is_early(READ_TIME)
+            || self.awaits_reader(upto, &marks.finished, &moment.erasures).await?
+        {
             return Ok(());
         }
         // Expired values are not worth a gap in a continuous backup, but later erasures of keys must not wait for them.
@@ -218,7 +220,8 @@ impl Steps<'_> {
         let spares_linked = peers.stable(id, frontier, linked) == *frontier;
         let patience =
             if !unlinked.is_empty() && spares_linked { UNLINKED_TIME } else { BEHIND_TIME };
-        if at.elapsed() < patience || self.awaits_reader(frontier, *at).await? {
+        if at.elapsed() < patience || self.awaits_reader(frontier, &marks.cleared, erasures).await?
+        {
             return Ok(());
         }
         let searches = self.searches(&marks.cleared, erasures).await?;
@@ -236,17 +239,22 @@ impl Steps<'_> {
         Ok(())
     }
 
-    /// Whether a registered reader still needs a part of `upto`, for which the erasure has waited `since` then.
+    /// Whether a registered reader still needs a part of the `writes`, and the erasures between `after` and `upto` can wait.
     async fn awaits_reader(
         &self,
+        writes: &VersionVector,
+        after: &VersionVector,
         upto: &VersionVector,
-        since: Instant,
     ) -> Result<bool, ShardError> {
-        let mut readers = readers_of(self.shard).await?;
-        readers.retain_recent(self.shard.clock().now(), ERASURE_WAIT_MS);
         let id = self.namespace.id;
-        let passed = readers.passed(id, upto, &self.shard.store().trimmed(id));
-        Ok(!passed.covers_all(upto) && since.elapsed() < Duration::from_millis(ERASURE_WAIT_MS))
+        let now = self.shard.clock().now();
+        let mut readers = readers_of(self.shard).await?;
+        readers.retain_recent(now, ERASURE_WAIT_MS);
+        if readers.passed(id, writes, &self.shard.store().trimmed(id)).covers_all(writes) {
+            return Ok(false);
+        }
+        let begun = self.searches(after, upto).await?.erasures.last_time().unwrap_or_default();
+        Ok(now.physical_ms().abs_diff(begun.physical_ms()) < ERASURE_WAIT_MS)
     }
 
     /// The other regions that may have values, and are not fenced.

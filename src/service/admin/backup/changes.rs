@@ -121,7 +121,11 @@ async fn keep_changes(
     // A new chain must not rely on the position of the last one.
     let pause = if request.from_now { Duration::ZERO } else { REGISTRATION_PAUSE };
     let name = format!("{READER_PREFIX}{}", request.reader);
-    register(gateway, shard, &name, Some(read), pause, deadline).await
+    // The backup must go on. It notices by itself if the log is trimmed too far.
+    if let Err(status) = register(gateway, shard, &name, Some(read), pause, deadline).await {
+        tombolo_log::warn!(shard = %shard.id(), "cannot keep the change log for a backup: {}", status.message());
+    }
+    Ok(())
 }
 
 /// Reads the marks of all regions, and waits a moment for their writes.

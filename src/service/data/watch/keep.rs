@@ -25,9 +25,9 @@ pub(super) async fn keep_changes(
     message: pb::KeepChangesRequest,
     call: &CallOptions,
 ) -> Result<(), Status> {
-    check_reader_name(&message.reader)?;
     let watch = message.watch.unwrap_or_default();
     let namespace = gateway.namespace(&watch.namespace, &[Verb::Read], call).await?;
+    check_reader_name(&message.reader)?;
     let range = request::decode_range(&watch)?;
     let shards = request::shards_of(gateway, &range);
     let watch = request::decode(gateway, &namespace, range, watch)?;
@@ -41,8 +41,8 @@ pub(super) async fn keep_changes(
     let mut skipped = BTreeSet::from_iter(topology.regions().iter().map(|region| region.id));
     skipped.retain(|&region| !watch.feed.filter.origins.includes(region));
     let question = KeepPosition {
-        // Whoever may read one namespace cannot release the readers of another.
-        name: format!("{}/{}", namespace.id, message.reader),
+        // A caller can release only the readers of keys that it may read itself.
+        name: format!("{}/{:x}/{}", namespace.id, watch.feed.filter.fingerprint(), message.reader),
         namespace: namespace.id.0,
         position: encode(&(delivered, skipped)),
         release: message.release,
