@@ -226,7 +226,7 @@ fn the_sixth_format_never_changes() {
         assert_eq!(hex(&bytes), expected);
         assert_eq!(Build::decode(&mut Reader::new("build", bytes)).unwrap(), build);
     }
-    assert_eq!(digest(&long), "DIGEST");
+    assert_eq!(digest(&long), "2f7f9a228f073518");
 }
 
 #[test]
