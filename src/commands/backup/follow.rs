@@ -176,8 +176,9 @@ impl Follow<'_> {
         } else if !follower.needs_round(self.client).await {
             return Ok(None);
         } else if let Some(damage) = self.find_damage(follower, based.as_ref()).await? {
-            state.is_restorable = false;
+            // If the place refuses all requests for a while, this fails, and the chain continues later.
             follower.roll(self.region().await?.0).await?;
+            state.is_restorable = false;
             self.report_loss(target, &damage).await;
         }
         let was_in_doubt = std::mem::replace(&mut state.is_in_doubt, true);
@@ -210,7 +211,13 @@ impl Follow<'_> {
         based: Option<&Based>,
     ) -> Result<Option<String>, Failure> {
         let backup = based.map(|based| based.backup.as_str());
-        match (follower.check(backup).await, backup) {
+        let mut checked = follower.check(backup).await;
+        // A read that fails once is not worth a full backup.
+        if checked.as_ref().is_err_and(Error::is_damage) {
+            sleep(self.interval).await;
+            checked = follower.check(backup).await;
+        }
+        match (checked, backup) {
             (Ok(true), Some(backup)) => Ok(status::damage_of(self.client, backup).await),
             (Ok(_), _) => Ok(None),
             (Err(error), _) if error.is_damage() => Ok(Some(error.to_string())),
