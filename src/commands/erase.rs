@@ -1,6 +1,6 @@
 //! `erase`.
 
-mod copies;
+pub(crate) mod copies;
 mod show;
 
 use std::{io::Write, time::Duration};
@@ -91,15 +91,16 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
             &mut io.out,
         )?);
     }
-    let copies = match args.status {
-        Some(_) => Vec::new(),
-        None => copies::copies_of(&admin, namespace).await?,
-    };
+    let mut copies = copies::copies_of(&admin, namespace).await?;
     if let Selection::Prefix(prefix) = &selection {
         if args.dry_run {
-            return delete_prefix::list(keys.delete_prefix(prefix.clone()), connection, io)
-                .await
-                .map(drop);
+            delete_prefix::list(keys.delete_prefix(prefix.clone()), connection, io).await?;
+            for copy in copies {
+                writeln!(io.err, "and in its restored copy `{copy}`:")?;
+                let deletion = client.namespace(copy).delete_prefix(prefix.clone());
+                delete_prefix::list(deletion, connection, io).await?;
+            }
+            return Ok(());
         }
         let prefix = encoding.show(prefix);
         let in_copies =
@@ -113,6 +114,12 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
         Some(id) => id.clone(),
         None => begin(&admin, (namespace, selection.clone()), &waiting, io).await?,
     };
+    if args.status.is_some() {
+        for copy in copies.drain(..) {
+            let list = format!("tombolo erase --list -n {copy}");
+            writeln!(io.err, "the restored copy `{copy}` has erasures of its own: see `{list}`")?;
+        }
+    }
     let in_copies = copies::erase_in(&admin, copies, &selection, &waiting, io).await?;
     let status = loop {
         let status = admin.erasure_status(namespace, &id).await?;

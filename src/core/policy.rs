@@ -46,14 +46,5 @@ pub use settings::{
 pub use standing::{Next, Standing};
 pub use version::{Account, Author, Failover, NamespacePolicy, Stamp, Version};
 
-/// The label of a namespace that a restore has created as a copy of another one. An erasure by the command line reaches
-/// the copies, too.
-pub const COPY_LABEL: &str = "copy-of";
-
-/// The value of [`COPY_LABEL`] in the copies of a namespace. A name can be one byte longer than a label.
-pub fn copy_label_of(namespace: &str) -> &str {
-    namespace.get(..settings::LABEL_BYTES_MAX).unwrap_or(namespace)
-}
-
 #[cfg(test)]
 mod tests;

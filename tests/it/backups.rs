@@ -159,7 +159,7 @@ async fn back_up_around(
     place: &Path,
     meanwhile: impl Future<Output = ()>,
 ) -> String {
-    back_up_with_exit(cluster, place, meanwhile, Exit::Ok).await
+    Box::pin(back_up_with_exit(cluster, place, meanwhile, Exit::Ok)).await
 }
 
 async fn back_up_with_exit(

@@ -67,6 +67,10 @@ impl RestoreCommand<'_> {
             }
         };
         let fills_member = new_namespace.is_none() && has_peers(&client).await?;
+        if fills_member && self.revive_for.is_some() {
+            let text = "this region has others, which would not revive the values: use --revive-for with --as";
+            return Err(Failure::Usage(text.to_owned()));
+        }
         let identities = self.identity.map(Identities::read).transpose()?;
         let wanted = Wanted {
             name: self.name,
@@ -88,8 +92,10 @@ impl RestoreCommand<'_> {
         let is_own = cluster.cluster_id == summary.cluster_id;
         let may_list_erasures = new_namespace.is_some() && may_list_erasures(&client).await?;
         // The other regions repeat all erasures, and supply the users, roles and tokens.
-        let cluster_knows =
-            fills_member || (may_list_erasures && is_own && !summary.is_of_namesake(&cluster));
+        // Only the region that has made the backup can tell that its cluster was not restored since.
+        let has_made_it =
+            is_own && summary.region == cluster.region && !summary.is_of_namesake(&cluster);
+        let cluster_knows = fills_member || (may_list_erasures && has_made_it);
         let (removals, mut harms) = match cluster_knows {
             true => (Removals::default(), Vec::new()),
             false => Box::pin(sources.removals_after(&source, new_namespace.is_some())).await,

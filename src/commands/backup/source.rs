@@ -17,7 +17,7 @@ use crate::consent::{Consent, Consequence, Harm};
 use crate::exit::Failure;
 use crate::io::Io;
 
-/// The horizons of healthy regions and followers differ by less. A follower's interval is at most a minute.
+/// Healthy links and busy followers lag by less.
 const HEALTHY_LAG_MS: u64 = 90_000;
 /// The name of a backup has whole seconds.
 const NAME_ROUNDING_MS: u64 = 1000;
@@ -114,6 +114,9 @@ impl<'a> Sources<'a> {
         }
         let newest = self.listing.complete.iter().rfind(|(_, summary)| is_related(summary));
         let newest = newest.filter(|_| wanted.name.is_some()).unwrap_or(&chosen).clone();
+        if wanted.fills_member {
+            periods.retain(|period| period.summary.region == wanted.cluster.region);
+        }
         let latest = latest_period(&periods, &newest.0, wanted);
         if wanted.name.is_some() && wanted.at.is_none() {
             // Whoever names an older backup wants an older state. The name of the newest may only choose the cluster.
@@ -134,6 +137,14 @@ impl<'a> Sources<'a> {
             harms.extend(self.unusable_changes(&periods, latest));
         }
         consent.check(&harms, "restored", io)?;
+        for (region, horizon) in
+            latest.filter(|_| !wanted.fills_member).iter().flat_map(|period| &period.horizons)
+        {
+            self.target.note(&tombolo_text::printable(&format!(
+                "the archive has all writes of region {region} up to {}",
+                show(horizon.ms)
+            )));
+        }
         match latest.filter(|_| !wanted.fills_member) {
             Some(period) => self.replay_all(period, wanted.namespace).await,
             None => Ok(Source::stored(newest)),
@@ -347,24 +358,24 @@ fn is_usable(period: &Period) -> bool {
     period.from <= reach(period)
 }
 
-/// The period that reaches furthest, unless the backup `newest` is later. Among healthy followers, it prefers that of
-/// the region that is restored, which held the namespaces that this region may hold.
+/// The period that reaches furthest, unless the backup `newest` is later. It prefers the periods that have the wanted
+/// namespace, or all that the restored region held.
 fn latest_period<'a>(
     periods: &'a [Period],
     newest: &str,
     wanted: &Wanted<'_>,
 ) -> Option<&'a Period> {
-    let has_namespace = |period: &Period| {
-        let residency = wanted.namespace.and_then(|name| period.summary.policies.get(name));
-        residency.is_none_or(|residency| !residency.missing)
+    let is_wanted = |name: &str, holders: &[String]| match wanted.namespace {
+        Some(only) => only == name,
+        None => holders.contains(&wanted.cluster.region),
+    };
+    let has_all = |period: &Period| {
+        let mut policies = period.summary.policies.iter();
+        !policies.any(|(name, residency)| residency.missing && is_wanted(name, &residency.holders))
     };
     let is_later = |period: &Period| begun_ms(newest) + NAME_ROUNDING_MS <= reach(period);
-    let rank = |period: &&Period| {
-        let is_preferred = period.summary.region == wanted.cluster.region;
-        reach(period) + if is_preferred { HEALTHY_LAG_MS } else { 0 }
-    };
     let candidates = periods.iter().filter(|period| is_usable(period) && is_later(period));
-    candidates.filter(|period| has_namespace(period)).max_by_key(rank)
+    candidates.max_by_key(|period| (has_all(period), reach(period)))
 }
 
 /// A region that has others is filled from a full backup, because only that has exact frontiers. The others supply what
@@ -374,7 +385,7 @@ fn unreplicated_writes(period: &Period, cluster: &GetClusterResponse) -> Option<
     let has_own_namespace =
         period.summary.policies.values().any(|residency| residency.holders == [region.as_str()]);
     let was_cut_off = period.until(&[]) + HEALTHY_LAG_MS < reach(period);
-    (period.summary.region == *region && (has_own_namespace || was_cut_off)).then(|| {
+    (has_own_namespace || was_cut_off).then(|| {
         Harm::Loss.of(format!(
             "a region that has others gets only the full backup, but the place has later writes that no other region \
              may have; after the recovery, get them with `{} --at latest -n NAMESPACE --as NEW_NAME`",

@@ -3,19 +3,33 @@
 use std::io::Write;
 
 use tombolo_client::{Admin, proto::erase_request::Selection};
-use tombolo_core::policy::{COPY_LABEL, copy_label_of};
 
 use super::{begin, is_finished};
 use crate::{ctl::waiting::Waiting, exit::Failure, io::Io};
 
-/// The names of a namespace's copies.
+/// The label of a copy. Its value is [`label_of`] the original.
+pub(crate) const COPY_LABEL: &str = "copy-of";
+
+/// It has the id, because another namespace may get the name later.
+pub(crate) fn label_of(original: u32) -> String {
+    format!("namespace-{original}")
+}
+
+/// The names of a namespace's copies, and of their copies.
 pub(super) async fn copies_of(admin: &Admin, namespace: &str) -> Result<Vec<String>, Failure> {
-    let mut copies = admin.list_namespaces().await?;
-    copies.retain(|other| {
-        let original = other.policy.as_ref().and_then(|policy| policy.labels.get(COPY_LABEL));
-        other.name != namespace && original.is_some_and(|name| name == copy_label_of(namespace))
-    });
-    Ok(copies.into_iter().map(|copy| copy.name).collect())
+    let (mut originals, mut others): (Vec<_>, Vec<_>) =
+        admin.list_namespaces().await?.into_iter().partition(|listed| listed.name == namespace);
+    let mut copies = Vec::new();
+    while let Some(original) = originals.pop() {
+        let label = label_of(original.id);
+        for copy in others.extract_if(.., |other| {
+            other.policy.as_ref().and_then(|policy| policy.labels.get(COPY_LABEL)) == Some(&label)
+        }) {
+            copies.push(copy.name.clone());
+            originals.push(copy);
+        }
+    }
+    Ok(copies)
 }
 
 /// Returns each copy with the id of its erasure.
@@ -33,6 +47,7 @@ pub(super) async fn erase_in(
             "namespace `{copy}` is a restored copy, so the keys are erased there, too"
         )?;
         let id = begin(admin, (&copy, selection.clone()), waiting, io).await?;
+        writeln!(io.err, "follow it with `tombolo erase --status {id} -n {copy}`")?;
         begun.push((copy, id));
     }
     Ok(begun)

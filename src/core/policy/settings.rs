@@ -16,7 +16,7 @@ use crate::{
 pub type Labels = BTreeMap<String, String>;
 
 const LABELS_MAX: usize = 32;
-pub(super) const LABEL_BYTES_MAX: usize = 63;
+const LABEL_BYTES_MAX: usize = 63;
 pub const ISOLATION_AFTER_DEFAULT_MS: u64 = 30_000;
 /// Five times the interval at which regions confirm each other.
 const ISOLATION_AFTER_MIN_MS: u64 = 5_000;

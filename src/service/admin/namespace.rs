@@ -318,11 +318,11 @@ impl NamespaceService for NamespaceApi {
             self.gateway.refresh_catalog(call.deadline).await?;
         }
         let current = self.gateway.shards().catalog().current();
-        // A backup compares its namespaces with this list.
-        let makes_backups = call.caller.check(Verb::Backup).is_ok();
-        let visible = current
-            .iter()
-            .filter(|namespace| makes_backups || call.caller.has_in(KEYS, namespace.id));
+        // A backup compares its namespaces with this list, and an erasure looks for the copies of its namespace.
+        let sees_all =
+            [Verb::Backup, Verb::Operate].into_iter().any(|verb| call.caller.check(verb).is_ok());
+        let visible =
+            current.iter().filter(|namespace| sees_all || call.caller.has_in(KEYS, namespace.id));
         let mut rest = visible.filter(|it| it.name.as_bytes() > &after[..]);
         let page = rest.by_ref().take(page_size).map(|namespace| self.encode(namespace));
         let namespaces = page.collect::<Result<Vec<_>, Status>>()?;

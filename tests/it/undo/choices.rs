@@ -104,6 +104,8 @@ async fn the_user_decides_on_expired_values_and_an_erasure_reaches_the_copy() {
     restore(&format!("--at {time} --as second --accept loss")).await.succeeds();
     assert_eq!(keys(&client, "second").await, ["kept"]);
 
+    let preview = cluster.command("us", "erase --prefix br --dry-run").await.succeeds();
+    assert!(preview.contains("brief"), "only a copy has it: {preview}");
     cluster.command("us", "erase kept --no-wait").await.succeeds();
     assert_eq!(keys(&client, "copy").await, ["brief"]);
     assert_eq!(keys(&client, "second").await, [""; 0]);

@@ -7,15 +7,13 @@ use std::io::Write;
 
 use tombolo_backup::StoredNamespace;
 use tombolo_client::{Client, Error, proto as v1};
-use tombolo_core::{
-    Rule,
-    policy::{COPY_LABEL, copy_label_of},
-};
+use tombolo_core::Rule;
 
 use super::RestoreAs;
 use crate::backup::{TIMEOUT, policies::check_copy};
 use crate::consent::{Consequence, Harm};
 use crate::ctl::waiting::Waiting;
+use crate::erase::copies::{COPY_LABEL, label_of};
 use crate::exit::Failure;
 use crate::io::Io;
 
@@ -41,7 +39,7 @@ impl TargetNamespace {
         let RestoreAs { name, new, region, rehome, consent, .. } = *options;
         let existing = match client.admin().get_namespace(new).await {
             Err(error) if error.reason() == Some("NAMESPACE_NOT_FOUND") => {
-                let pending = create(client, options, definition, harms, io).await?;
+                let pending = create(client, options, source.id, definition, harms, io).await?;
                 let may_read = has_keys(client, new, source.rule).await?.is_some();
                 return Ok(Self { rule: source.rule, may_read, pending });
             }
@@ -99,6 +97,7 @@ impl TargetNamespace {
 async fn create(
     client: &Client,
     options: &RestoreAs<'_>,
+    source_id: u32,
     definition: v1::Namespace,
     mut harms: Vec<Consequence>,
     io: &mut Io,
@@ -130,7 +129,12 @@ async fn create(
         false => "",
     };
     let place = format!("cannot create `{new}` like `{name}` in the backup{advice}");
-    let labels = copy_labels(name, new, wanted.policy.as_mut());
+    let label = copy_label(client, options, source_id, &wanted).await?;
+    let labels = Vec::from_iter(label.map(|value| (COPY_LABEL.to_owned(), value)));
+    if let Some(policy) = &mut wanted.policy {
+        policy.labels.remove(COPY_LABEL);
+        policy.labels.extend(labels.clone());
+    }
     let mut first = v1::Namespace { policy: placed, ..wanted.clone() };
     let unlabelled = first.clone();
     if !labels.is_empty() {
@@ -151,19 +155,23 @@ async fn create(
     Ok(wanted.policy.is_some().then_some(wanted))
 }
 
-/// The label that marks `new` as a copy, which this also gives to its `policy`. The copy of a copy names the original.
-fn copy_labels(
-    name: &str,
-    new: &str,
-    policy: Option<&mut v1::NamespacePolicy>,
-) -> Vec<(String, String)> {
-    let mut none = v1::NamespacePolicy::default();
-    let labels = &mut policy.unwrap_or(&mut none).labels;
-    let original = labels.remove(COPY_LABEL).unwrap_or_else(|| copy_label_of(name).to_owned());
-    let added =
-        Vec::from_iter((original != copy_label_of(new)).then(|| (COPY_LABEL.to_owned(), original)));
-    labels.extend(added.clone());
-    added
+/// Names the backup's namespace if this cluster still has it, and otherwise the original of which that was a copy.
+async fn copy_label(
+    client: &Client,
+    options: &RestoreAs<'_>,
+    source_id: u32,
+    definition: &v1::Namespace,
+) -> Result<Option<String>, Failure> {
+    if !options.is_own {
+        return Ok(None);
+    }
+    match client.admin().get_namespace(options.name).await {
+        Ok(original) if original.id == source_id => Ok(Some(label_of(source_id))),
+        Err(error) if error.reason() != Some("NAMESPACE_NOT_FOUND") => Err(error.into()),
+        _ => {
+            Ok(definition.policy.as_ref().and_then(|policy| policy.labels.get(COPY_LABEL).cloned()))
+        }
+    }
 }
 
 /// Replaces the regions that a policy names.
