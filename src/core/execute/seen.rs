@@ -4,7 +4,7 @@
 //! written only over a value that was seen, and directly follows it: a write of another region that
 //! wins against the value also wins against its deletion.
 //!
-//! From [`level::LOGGED_DELETIONS`] on, it is also written if readers see no value. Otherwise an undo of the write
+//! From [`level::LOGGED_DELETIONS`] on, it is also written if the key is deleted already. Otherwise an undo of the write
 //! that has removed the value would bring back what this deletion has reported as deleted.
 
 use bytes::Bytes;
@@ -14,7 +14,8 @@ use crate::{
     command::{Condition, Write, WriteResult},
     hlc::HybridTime,
     level,
-    record::Record,
+    policy::Epoch,
+    record::{Content, Record},
     vector::VersionVector,
 };
 
@@ -47,7 +48,12 @@ pub(super) fn delete<S: ShardState>(
     context: Option<&VersionVector>,
 ) -> WriteResult {
     let time = plan.time();
-    if level::LOGGED_DELETIONS <= plan.level() && record.live_at(time).next().is_none() {
+    // In a later epoch it would beat every concurrent put, and after an expired value it could beat a touch.
+    let epoch = plan.policy().map_or(Epoch::ZERO, |policy| policy.epoch());
+    if level::LOGGED_DELETIONS <= plan.level()
+        && epoch <= record.latest_epoch()
+        && record.siblings().iter().all(|held| held.content == Content::Tombstone)
+    {
         return plan.delete_in_place(record, key.clone());
     }
     match (spared(&record, context, time), plan.earlier_dot()) {

@@ -144,6 +144,12 @@ impl Replay {
         if may_be_put && (lacks_field || has_other_copy || deadline != given) {
             return Err(MAY_BE_PUT);
         }
+        // It would have restated all fields, so that they outlive a concurrent deletion.
+        if copies().next().is_none()
+            && self.kept_roots.deadlines(event).any(|old| Some(old) != wanted)
+        {
+            return Err("a later patch would have merged documents with different deadlines");
+        }
         // Any edit removes the copies that such a mark hides.
         let removes_again = writes().any(|write| {
             !write.sibling.content.is_present()
