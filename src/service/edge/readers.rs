@@ -30,10 +30,7 @@ pub async fn register(
     match register_reader(shard, name, read, pause, deadline).await {
         Ok(true) => Ok(()),
         Ok(false) => Err(Reason::RequestInvalid.status(
-            format!(
-                "shard {} has {READERS_MAX} such readers, the limit; release one",
-                shard.id()
-            ),
+            format!("shard {} has {READERS_MAX} such readers, the limit; release one", shard.id()),
             &[],
         )),
         Err(error) => Err(gateway.status(error)),
