@@ -77,12 +77,16 @@ impl Placement {
         self.shards.leader_of(id).filter(|_| !self.lacks_majority(id))
     }
 
-    /// Whether at least half of a shard's voters are silent.
+    /// Whether this node has no contact with a shard's leader, and its voters are [mostly silent](Self::is_mostly_silent).
     pub fn lacks_majority(&self, id: ShardId) -> bool {
+        let is_ready =
+            |shard: tombolo_shard::Shard| shard.group().not_ready_reason(CONTACT_AGE_MAX).is_none();
+        !self.shards.with_data(id).is_some_and(is_ready) && self.is_mostly_silent(id)
+    }
+
+    /// Whether at least half of a shard's voters are silent.
+    pub fn is_mostly_silent(&self, id: ShardId) -> bool {
         let voters = match (self.shards.with_data(id), self.shards.status_of(id)) {
-            (Some(shard), _) if shard.group().not_ready_reason(CONTACT_AGE_MAX).is_none() => {
-                return false;
-            }
             (_, Some(status)) => status.group.voters,
             // The status of a lost leader expires, but a replica keeps naming that leader.
             (Some(shard), None) => shard.group().metrics().voters.into_iter().map(NodeId).collect(),

@@ -55,7 +55,8 @@ impl Puller {
         }
         let shards = &self.control.shards;
         let is_leaderless = |&id: &ShardId| match shards.serving(id) {
-            Some(shard) => shard.is_leaderless(),
+            // A learner still hears a leader that has lost its majority.
+            Some(shard) => shard.is_leaderless() || self.control.placement.is_mostly_silent(id),
             None => self.control.placement.working_leader(id).is_none(),
         };
         let Some(id) = shards.ids().find(is_leaderless) else { return Ok(()) };

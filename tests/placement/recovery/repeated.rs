@@ -61,7 +61,9 @@ async fn a_region_that_is_recovered_before_its_shards_keeps_all_writes() {
     us.admin().recover_shards(request(&lost)).await.unwrap();
     world.cluster.command("eu", "ctl region recover us --wait --timeout 2m").await.succeeds();
     write_in_each_shard(&us, "default", "after").await;
-    assert_eq!(values(&us, "default").await.len(), 4);
+    let kept = values(&us, "default").await;
+    let reviews = us.admin().list_reviews(None, 0).await.unwrap().reviews;
+    assert_eq!(kept.len(), 4, "incarnation {}, {kept:?}, {reviews:?}", incarnation(&us, US).await);
     wait_until_equal(&us, &eu, "default").await;
     world.stop().await;
 }
