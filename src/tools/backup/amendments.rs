@@ -122,15 +122,16 @@ impl Amendments {
     ) -> Result<(), String> {
         for encoded in std::mem::take(&mut items.records) {
             let mut diff = RecordDiff::from_bytes(encoded).map_err(|error| error.to_string())?;
+            let mut is_gone = false;
             if namespace.id == NamespaceId::ACCESS {
                 self.restrict::<Role>(&namespace.frontier, &mut diff)?;
                 self.restrict::<User>(&namespace.frontier, &mut diff)?;
                 self.restrict::<Token>(&namespace.frontier, &mut diff)?;
             } else {
-                self.erase(namespace, &mut diff)?;
+                is_gone = self.erase(namespace, &mut diff)?;
                 self.extend_deadlines(namespace, &mut diff)?;
             }
-            items.records.extend((!diff.siblings.is_empty()).then(|| diff.to_bytes()));
+            items.records.extend((!is_gone).then(|| diff.to_bytes()));
         }
         for encoded in std::mem::take(&mut items.ledger) {
             let conflict =
@@ -147,11 +148,16 @@ impl Amendments {
         self.erasures.get(&namespace).into_iter().flatten()
     }
 
-    /// A deletion stays beside a later write, because a counter subtracts what it has deleted.
-    fn erase(&mut self, namespace: &CurrentNamespace, diff: &mut RecordDiff) -> Result<(), String> {
+    /// Returns whether nothing is left of an erased key's record. A deletion stays beside a later write, because a counter
+    /// subtracts what it has deleted.
+    fn erase(
+        &mut self,
+        namespace: &CurrentNamespace,
+        diff: &mut RecordDiff,
+    ) -> Result<bool, String> {
         let key = user_key(namespace.rule, &diff.key);
         let until = self.erasures_of(namespace.id).filter_map(|set| set.erased_until(&key)).max();
-        let Some(until) = until else { return Ok(()) };
+        let Some(until) = until else { return Ok(false) };
         let made = self.made;
         let is_old = |held: &Sibling| credible(held.time, made) <= until.physical_ms();
         let is_erased = |held: &Sibling| is_old(held) && held.content.is_present();
@@ -163,7 +169,7 @@ impl Amendments {
         diff.siblings
             .retain(|sibling| !matches!(sibling, SiblingDiff::Whole(held) if is_erased(held)));
         diff.is_dead = restore(diff, &namespace.frontier, namespace.rule)?.is_dead();
-        Ok(())
+        Ok(diff.siblings.is_empty())
     }
 
     /// A lock never returns, and nor does a value that an erasure of expired values has removed.
