@@ -10,7 +10,7 @@ use std::sync::Arc;
 use futures::{FutureExt as _, TryStreamExt as _};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::token::SessionToken;
+use tombolo_core::{access::Verb, token::SessionToken};
 use tombolo_edge::{
     access::KEYS,
     admission::Admission,
@@ -188,7 +188,9 @@ impl KvService for KvApi {
         let session = self.gateway.session(&message.session_token)?;
         // The catalog is allowed, because nodes wait until new namespaces are replicated.
         let namespace = &message.namespace;
-        let namespace = self.gateway.namespace_or_system(namespace, KEYS, call).await?;
+        // Clients ask this before their first key, and an administrator may read a namespace that is closed to writes.
+        let verbs = if call.caller.check(Verb::Admin).is_ok() { &[Verb::Read] } else { KEYS };
+        let namespace = self.gateway.namespace_or_system(namespace, verbs, call).await?;
         self.gateway.require_held_here(namespace.id, call).await?;
         let any_shard = self.gateway.shards().catalog_shard();
         self.gateway.check_holders((any_shard, namespace.id), "regions", message.regions)?;
