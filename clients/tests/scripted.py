@@ -168,11 +168,11 @@ class _HttpHandler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         failure: Failure | None
+        reply: dict[str, Any] = {}
         if self.path.partition("?")[0].endswith(":query"):
             failure = Failure("NOT_FOUND", "ROUTE_NOT_FOUND", {"retry": "never"})
         elif ":awaitReplication" in self.path:
             failure = self.server.node.answer_holder_question()
-            reply: dict[str, Any] = {}
         elif "writes" in request:
             key = base64.urlsafe_b64decode(request["writes"][0]["keyBase64"] + "==")
             failure = self.server.node.attempt(key, "{client}-{number}".format_map(request["requestId"]))
