@@ -96,10 +96,15 @@ fn check_dumps(dir: &Path, key: &Path, wrong: &Path) {
         fs::rename(&store, &part).unwrap();
         on(&part, "dump").run().fails(2, "add --key-file or --key-command");
         on(&part, "dump").arg("--key-file").arg(wrong).run().fails(2, "does not belong");
-        on(&part, "dump").arg("--key-file").arg(key).run().shows("green");
+        // The output goes to a file.
+        on(&part, "dump").arg("--key-file").arg(key).run().fails(4, "--accept exposure");
+        on(&part, "dump --accept exposure").arg("--key-file").arg(key).run().shows("green");
         fs::rename(&part, &store).unwrap();
     }
-    on(dir, "dump").arg(format!("--key-command=cat {}", key.display())).run().shows("green");
+    on(dir, "dump --accept exposure")
+        .arg(format!("--key-command=cat {}", key.display()))
+        .run()
+        .shows("green");
     tombolo("dump --key-file").arg(key).run().fails(2, "require --data-dir");
 }
 
