@@ -81,7 +81,7 @@ pub(super) fn read(
             check_first(line, options)?;
             header = options.header.then(|| line.to_vec());
             first_words = FirstWords::of(source.record_line, [key, value])
-                .filter(|_| !(options.header || options.no_header));
+                .filter(|_| !(options.header || options.no_header || options.escapes));
         } else if let Some(first_words) = &mut first_words {
             first_words.add([key, value]);
         }

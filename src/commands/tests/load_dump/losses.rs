@@ -84,6 +84,8 @@ async fn headers_and_totals_show_in_the_other_rows() {
     needs("a", "sku\tfruit\n1\tfig\n2\tkiwi\n", 1, "--header", &[("1", "fig"), ("2", "kiwi")])
         .await;
     needs("a", "a\tx\nb\t1\nc\t2\n", 1, "--no-header", &[("a", "x"), ("b", "1"), ("c", "2")]).await;
+    // As `dump` writes it.
+    loads("a --escapes", "a\tx\nb\t1\nc\t2\n", &[("a", "x"), ("b", "1"), ("c", "2")]).await;
     needs("a", "a\tx\nTotal:\t1\n", 2, odd, &[("Total:", "1"), ("a", "x")]).await;
     let all = [("Summe", "0.6"), ("a", "0.1"), ("b", "0.2"), ("c", "0.3")];
     needs("a", "a\t0.1\nb\t0.2\nc\t0.3\nSumme\t0.6\n", 4, odd, &all).await;
