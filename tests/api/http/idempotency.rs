@@ -38,12 +38,8 @@ async fn a_generated_id_is_refused_after_ten_minutes() {
     let aged = |seconds: u64| format!("{}-{}", id.client, id.number - (seconds << 24));
 
     client.namespace("sold").add("lemons", 5).request_id(id).await.unwrap();
-    http.with("idempotency-key", &aged(0))
-        .post("/v1/kv/sold/lemons:mutate", add.clone())
-        .await
-        .ok();
-    let late =
-        http.with("idempotency-key", &aged(601)).post("/v1/kv/sold/lemons:mutate", add).await;
+    http.with("idempotency-key", aged(0)).post("/v1/kv/sold/lemons:mutate", add.clone()).await.ok();
+    let late = http.with("idempotency-key", aged(601)).post("/v1/kv/sold/lemons:mutate", add).await;
     assert_eq!(late.failed(409, "REQUEST_ID_TOO_OLD")["details"]["outcome"], "unknown");
     assert_eq!(client.namespace("sold").get("lemons").await.unwrap().counter(), 5);
     cluster.stop().await;
