@@ -10,6 +10,9 @@
 //! and the position consists of a vector and a key. Pages include tombstones, because a write that
 //! lost to one may arrive later.
 //!
+//! A watcher that resumes may have more of a snapshot than its cursor says, and the tombstones of those keys may be
+//! collected before their page is read again. So it receives the changes of all keys ([`ChangesOf`]).
+//!
 //! Invariants:
 //! * For each key, no change follows one that has seen it, except for repeats after resuming from
 //!   an older cursor.
@@ -100,6 +103,14 @@ impl Filter {
     }
 }
 
+/// The keys whose changes a watcher receives during a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangesOf {
+    /// Those that the snapshot has passed.
+    SentKeys,
+    AllKeys,
+}
+
 /// The progress of a shard's snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
@@ -113,8 +124,8 @@ pub enum Progress {
 /// A watcher's position in one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor {
-    /// The events that were delivered, for the keys that `progress` includes. Before a child's
-    /// snapshot, those of its parent.
+    /// The events that were delivered, for the keys that `progress` includes. Before a snapshot, events that all
+    /// its pages will include, such as those of the shard's parent.
     pub delivered: VersionVector,
     /// Tell whether a replica has the same events under these numbers.
     pub witnesses: Witnesses,
@@ -134,6 +145,11 @@ impl Cursor {
             witnesses: Witnesses::NONE,
             progress: Progress::Start,
         }
+    }
+
+    /// The start of a snapshot of which the watcher may already have pages. It needs the changes since those.
+    pub fn after_unknown_pages(&self, filter: &Filter) -> Self {
+        Self { progress: Progress::Before(filter.start.clone()), ..self.clone() }
     }
 
     /// Whether the snapshot is complete, so that only changes follow.
@@ -204,13 +220,20 @@ impl Cursor {
     }
 
     /// The part of a change to deliver, if any.
-    fn select(&self, change: Change, filter: &Filter) -> Option<FilteredChange> {
+    fn select(
+        &self,
+        change: Change,
+        filter: &Filter,
+        changes_of: ChangesOf,
+    ) -> Option<FilteredChange> {
         let seen = change.depends_on.clone();
         let first = Dot { actor: change.actor, seq: change.first_seq };
         let size = change.deltas.len();
         let is_mark = crate::bounded::restock::Mark::among(&change);
-        let matches =
-            |it: &Delta| filter.includes_key(&it.key) && self.follows(&it.key) && !is_mark(it);
+        let follows = |key: &[u8]| changes_of == ChangesOf::AllKeys || self.follows(key);
+        let matches = |delta: &Delta| {
+            filter.includes_key(&delta.key) && follows(&delta.key) && !is_mark(delta)
+        };
         let mut deltas: Vec<Delta> = change.deltas.into_iter().filter(matches).collect();
         // It is neither a put nor a deletion.
         deltas.retain(|it| !matches!(it.sibling.content, Content::CounterDeadline { .. }));
@@ -337,15 +360,16 @@ impl Feed {
         &mut self,
         source: &S,
         filter: &Filter,
+        changes_of: ChangesOf,
         bytes_max: usize,
         deliver: impl FnMut(FilteredChange) -> Result<usize, S::Error>,
     ) -> Result<Step, S::Error> {
         let extent = source.extent();
         if let Some(reason) = self.cursor.reset_reason(&extent, filter) {
-            return Ok(self.reset(reason));
+            return Ok(self.reset(reason, source));
         }
         if source.refutes(&self.cursor.witnesses) {
-            return Ok(self.reset(ResetReason::StartedOver));
+            return Ok(self.reset(ResetReason::StartedOver, source));
         }
         if !self.cursor.is_within(&extent.frontier, filter) {
             return Ok(Step { waits: true, ..Step::default() });
@@ -356,8 +380,8 @@ impl Feed {
             None => extent.frontier,
         };
         let before = self.cursor.delivered.clone();
-        if !self.deliver_changes(source, filter, &upto, bytes_max, deliver)? {
-            return Ok(self.reset(ResetReason::Trimmed));
+        if !self.deliver_changes(source, filter, changes_of, &upto, bytes_max, deliver)? {
+            return Ok(self.reset(ResetReason::Trimmed, source));
         }
         let mut step = Step::default();
         let is_behind = !self.cursor.has_reached(&upto, filter);
@@ -372,8 +396,10 @@ impl Feed {
         Ok(step)
     }
 
-    fn reset(&mut self, reason: ResetReason) -> Step {
-        *self = Self::new(Cursor::snapshot());
+    fn reset(&mut self, reason: ResetReason, source: &impl Source) -> Step {
+        let delivered = source.extent().frontier;
+        let witnesses = source.witnesses(&delivered);
+        *self = Self::new(Cursor { delivered, witnesses, progress: Progress::Start });
         Step { reset: Some(reason), moved: true, ..Step::default() }
     }
 
@@ -415,6 +441,7 @@ impl Feed {
         &mut self,
         source: &S,
         filter: &Filter,
+        changes_of: ChangesOf,
         upto: &VersionVector,
         bytes_max: usize,
         mut deliver: impl FnMut(FilteredChange) -> Result<usize, S::Error>,
@@ -439,7 +466,7 @@ impl Feed {
             let Some((change, size)) = waiting.iter_mut().find_map(ready) else { break };
             bytes += size;
             cursor.delivered.add(change.last());
-            if let Some(selected) = cursor.select(change, filter) {
+            if let Some(selected) = cursor.select(change, filter, changes_of) {
                 bytes += deliver(selected)?;
             }
         }

@@ -15,8 +15,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tombolo_core::{
     Actor, Change, Dot, NamespaceId, Record, Rule, VersionVector,
+    erasure::Erased,
     feed::{
-        Conflict, Extent, Feed, Filter, FilteredChange, Page, ResetReason, Source, Step,
+        ChangesOf, Conflict, Extent, Feed, Filter, FilteredChange, Page, ResetReason, Source, Step,
         conflict_of, is_current,
     },
     record::{Content, Delta, Sibling},
@@ -42,6 +43,8 @@ pub struct FeedRequest {
     pub namespace: NamespaceId,
     pub rule: Rule,
     pub filter: Filter,
+    /// Not a part of the encoding, which nodes of release 0.6 must read.
+    pub changes_of: ChangesOf,
     /// Limit on the replaced values of one atomic batch; `None` if they are not requested.
     pub previous_bytes_max: Option<usize>,
 }
@@ -147,7 +150,8 @@ impl Source for FeedReader<'_> {
         from_seq: u64,
         bytes_max: usize,
     ) -> Result<Option<Vec<(Change, usize)>>, StorageError> {
-        match self.store.changes(self.namespace, actor, from_seq, bytes_max) {
+        let from = Dot { actor, seq: from_seq };
+        match self.store.changes_without(Some(Erased::Values), self.namespace, from, bytes_max) {
             Ok(changes) => {
                 let sized = changes.into_iter().map(|stored| (stored.decoded, stored.bytes.len()));
                 Ok(Some(sized.collect()))
@@ -220,11 +224,12 @@ impl FeedReader<'_> {
     fn read_batch(&self, feed: &mut Feed, request: &FeedRequest) -> Result<FeedBatch, ShardError> {
         let mut events = Vec::new();
         let position = self.store.position();
-        let step = feed.step(self, &request.filter, BATCH_BYTES_MAX, |mut change| {
-            // The log of a child has its parent's changes whole.
-            change.deltas.retain(|delta| owns(position, request.rule, &delta.key));
-            self.add_events(change, request.previous_bytes_max, &mut events)
-        })?;
+        let step =
+            feed.step(self, &request.filter, request.changes_of, BATCH_BYTES_MAX, |mut change| {
+                // The log of a child has its parent's changes whole.
+                change.deltas.retain(|delta| owns(position, request.rule, &delta.key));
+                self.add_events(change, request.previous_bytes_max, &mut events)
+            })?;
         let Step { reset, records, is_done, moved, waits } = step;
         Ok(FeedBatch { reset, events, records, is_done, moved, waits, head: self.head() })
     }

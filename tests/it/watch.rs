@@ -15,8 +15,8 @@ use tombolo_client::{
 };
 use tombolo_testing::{
     Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, in_time, metric, no_cleanup, values,
-    wait_for_namespace, wait_until, wait_until_equal, wait_until_paused, with_links_paused,
-    world::reason,
+    wait_for_namespace, wait_until, wait_until_equal, wait_until_no_tombstones, wait_until_paused,
+    with_links_paused, world::reason,
 };
 use tonic::{Code, Status, Streaming, transport::Endpoint};
 use tonic_types::StatusExt;
@@ -346,6 +346,30 @@ async fn a_watch_resumes_in_another_region() {
     })
     .await;
     assert_eq!(repeated.applied, mirror.applied);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_that_is_newer_than_the_token_of_its_snapshot_misses_no_deletion() {
+    let cluster = Cluster::start_configured(&[("us", 1)], 2, frequent_cleanup).await;
+    let us = cluster.client("us").await;
+    let keys = us.namespace("default");
+    for number in 0..20 {
+        keys.put(format!("k{number}"), "v").await.unwrap();
+    }
+    let mut mirror = Mirror::default();
+    let mut stream = open(watch(&us, "default").snapshot()).await;
+    let token = stream.token().clone();
+    catch_up_until_equal(&mut stream, &mut mirror, &us, "default").await;
+    drop(stream);
+    for number in 0..10 {
+        keys.delete(format!("k{number}")).await.unwrap();
+    }
+    wait_until_no_tombstones(&[&us]).await;
+
+    let mut stream = open(watch(&us, "default").resume(token)).await;
+    catch_up_until_equal(&mut stream, &mut mirror, &us, "default").await;
+    assert_eq!((mirror.values().len(), mirror.resets), (10, 0));
     cluster.stop().await;
 }
 

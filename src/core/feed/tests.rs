@@ -166,6 +166,7 @@ impl World {
             mutations: Vec::new(),
             extent: Default::default(),
             stamp: None,
+            erased_until: None,
         });
         let Ok(outcome) = execute(&mut self.regions[at], &command);
         if let Outcome::Write(Ok(WriteOutcome::Written(results))) = outcome {
@@ -232,6 +233,7 @@ impl World {
 struct Watcher {
     rule: Rule,
     filter: Filter,
+    changes_of: ChangesOf,
     feed: Feed,
     earlier: Vec<Cursor>,
     /// A copy under `lww`, which applies only writes that are current on delivery.
@@ -250,6 +252,7 @@ impl Watcher {
         Self {
             rule,
             filter: Filter::default(),
+            changes_of: ChangesOf::SentKeys,
             feed: Feed::new(cursor),
             earlier: Vec::new(),
             latest: BTreeMap::new(),
@@ -263,7 +266,7 @@ impl Watcher {
     /// Executes one step. Also returns the changes that it delivered.
     fn step(&mut self, region: &MemoryState, bytes: usize) -> (Step, Vec<FilteredChange>) {
         let (mut changes, elsewhere) = (Vec::new(), self.step_on_another_node(region, bytes));
-        let Ok(step) = self.feed.step(region, &self.filter, bytes, |change| {
+        let Ok(step) = self.feed.step(region, &self.filter, self.changes_of, bytes, |change| {
             changes.push(change);
             Ok(0)
         });
@@ -277,7 +280,8 @@ impl Watcher {
             T::decode(&mut crate::codec::Reader::new("feed", bytes)).unwrap()
         }
         let (mut own, mut other) = (self.feed.clone(), sent(&self.feed.without_records()));
-        let Ok(mut step) = other.step(region, &sent(&self.filter), bytes, |_| Ok(0));
+        let Ok(mut step) =
+            other.step(region, &sent(&self.filter), self.changes_of, bytes, |_| Ok(0));
         step.records.extend(own.continue_as(sent(&other)));
         (own, step)
     }
@@ -425,13 +429,15 @@ proptest! {
 
     #[test]
     fn a_watcher_ends_up_with_the_regions_data_despite_trims_and_repairs(
-        rule in any_rule(), actions in any_actions(), start in 0usize..40, last in region()
+        rule in any_rule(), actions in any_actions(), start in 0usize..40, last in region(),
+        changes_of in prop_oneof![Just(ChangesOf::SentKeys), Just(ChangesOf::AllKeys)],
     ) {
         let mut world = World::new(rule);
         let start = start.min(actions.len());
         let mut ignored = Watcher::new(rule, Cursor::live(VersionVector::new()));
         run_actions(&mut world, &mut ignored, &actions[..start]);
         let mut watcher = Watcher::new(rule, Cursor::snapshot());
+        watcher.changes_of = changes_of;
         run_actions(&mut world, &mut watcher, &actions[start..]);
         world.converge();
         watcher.resume();
@@ -554,13 +560,49 @@ fn a_step_ends_at_the_maximum_size_and_the_next_one_continues_there() {
     // Each change has a size of ten bytes.
     for (added, expected) in [(0, 3), (25, 1), (15, 1)] {
         let mut delivered = 0;
-        let Ok(_) = feed.step(&world.regions[0], &Filter::default(), 25, |_| {
-            delivered += 1;
-            Ok(added)
-        });
+        let Ok(_) =
+            feed.step(&world.regions[0], &Filter::default(), ChangesOf::SentKeys, 25, |_| {
+                delivered += 1;
+                Ok(added)
+            });
         assert_eq!(delivered, expected, "{added} bytes added to each");
     }
     assert_eq!(feed.cursor().delivered.get(actor(0)), 5);
+}
+
+#[test]
+fn a_copy_that_is_ahead_of_its_resumed_snapshot_loses_a_key_whose_tombstone_is_gone() {
+    for (rule, pages) in [(Rule::Lww, 0), (Rule::Lww, 1), (Rule::Siblings, 0), (Rule::Siblings, 1)]
+    {
+        let mut world = World::new(rule);
+        for number in 0..KEYS {
+            world.write(0, &[(number, Some(1))]);
+        }
+        world.trim(0);
+        // The token of a reset.
+        let mut watcher = Watcher::new(rule, Cursor::live(VersionVector::new()));
+        for _ in 0..=pages {
+            watcher.watch(&world.regions[0], 100);
+        }
+        let stored = watcher.feed.cursor().clone();
+        watcher.drain(&world.regions[0]);
+
+        world.write(0, &[(KEYS - 1, Some(2))]);
+        world.write(0, &[(KEYS - 1, None)]);
+        let stable = ShardState::frontier(&world.regions[0], NS);
+        let keys = vec![key(KEYS - 1)];
+        let collect = Collect { namespace: NS, stable, members: Members::new(), keys };
+        let collected = execute(&mut world.regions[0], &Command::Collect(collect));
+        assert_eq!(collected, Ok(Outcome::Collect(1)));
+
+        watcher.changes_of = ChangesOf::AllKeys;
+        watcher.feed = Feed::new(match stored.progress {
+            Progress::Start => stored.after_unknown_pages(&watcher.filter),
+            _ => stored,
+        });
+        watcher.drain(&world.regions[0]);
+        assert_eq!((watcher.resets, watcher.values()), (1, world.values(0)), "{rule:?}, {pages}");
+    }
 }
 
 #[test]

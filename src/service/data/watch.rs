@@ -27,7 +27,12 @@ mod request;
 mod source;
 mod split;
 
-use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
@@ -41,7 +46,7 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     Rule, ShardId,
     access::Verb,
-    feed::{Cursor, PendingSplits, ShardCursor as _},
+    feed::{self, ChangesOf, Cursor, PendingSplits, ShardCursor as _},
     split::RangeShards,
     token::encode_resume,
 };
@@ -186,7 +191,20 @@ impl WatchService for WatchApi {
         split::check_reachable(&shared.gateway, &cursors, call.deadline).await?;
         let until = halfway_to(call.deadline).min(Instant::now() + LOSS_CHECK_TIMEOUT);
         source::mark_lost(&shared.gateway, namespace.id, &mut cursors, &heads, until).boxed().await;
-        let feeds = cursors.into_iter().map(|(id, it)| ShardFeed::new(id, heads.remove(&id), it));
+        let mut feeds = Vec::new();
+        let mut maybe_begun = BTreeSet::new();
+        for (id, cursor) in cursors {
+            let head = heads.remove(&id);
+            let mut own = ShardFeed::new(id, head.clone(), cursor);
+            if request.feed.changes_of == ChangesOf::SentKeys {
+                own.begin_after(&head.unwrap_or_default());
+            } else if own.cursor().progress == feed::Progress::Start
+                && !splits.children.contains(&id)
+            {
+                maybe_begun.insert(id);
+            }
+            feeds.push(own);
+        }
         // Subscribes before the first read, so that no change is missed.
         let (changes, other_changes) =
             (shared.hub.subscribe(namespace.id), shared.hub.subscribe_without_data());
@@ -195,7 +213,8 @@ impl WatchService for WatchApi {
         let (end_sender, end) = oneshot::channel();
         let progress = Progress::default();
         let watcher = Watcher {
-            feeds: feeds.collect(),
+            feeds,
+            maybe_begun,
             shards,
             splits,
             continues: request.continues,
@@ -294,6 +313,8 @@ struct Watcher {
     filter: u64,
     /// In order of the shards.
     feeds: Vec<ShardFeed>,
+    /// The shards whose snapshot had not begun at the resumed token. The client may have pages from after that token.
+    maybe_begun: BTreeSet<ShardId>,
     shards: RangeShards,
     splits: PendingSplits,
     /// Whether the client has asked to continue at splits.
@@ -484,6 +505,11 @@ impl Watcher {
     /// Returns whether the shard's position has advanced.
     async fn send_next_batch(&mut self, index: usize) -> Result<bool, EndReason> {
         self.wait_for_client().await?;
+        let own = &mut self.feeds[index];
+        // Only now, because a token has a key for each snapshot that has begun.
+        if self.maybe_begun.remove(&own.id) {
+            own.rewind(own.cursor().after_unknown_pages(&self.request.filter));
+        }
         let (batch, _memory) = self.reserve_batch(index).await?;
         let moved = batch.moved;
         if self.reset_inherited(index, &batch).await? {

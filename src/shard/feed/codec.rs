@@ -3,6 +3,7 @@
 use tombolo_core::{
     DecodeError,
     codec::{Codec, Reader, Writer, fields, variants},
+    feed::ChangesOf,
     record::{Delta, Eviction},
 };
 
@@ -27,7 +28,27 @@ macro_rules! bound_fields {
     };
 }
 
-fields!(FeedRequest { namespace, rule, filter, previous_bytes_max });
+impl Codec for FeedRequest {
+    const BYTES_MIN: usize = 1;
+
+    fn encode(&self, writer: &mut Writer) {
+        Codec::encode(&self.namespace, writer);
+        Codec::encode(&self.rule, writer);
+        Codec::encode(&self.filter, writer);
+        Codec::encode(&self.previous_bytes_max, writer);
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            namespace: Codec::decode(reader)?,
+            rule: Codec::decode(reader)?,
+            filter: Codec::decode(reader)?,
+            previous_bytes_max: Codec::decode(reader)?,
+            changes_of: ChangesOf::SentKeys,
+        })
+    }
+}
+
 fields!(FeedHead { frontier, witnesses, is_served, index });
 fields!(FeedBatch { reset, events, records, is_done, moved, waits, head });
 bound_fields!(

@@ -5,7 +5,10 @@
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use tombolo_core::{NamespaceId, Record, element, feed::Feed};
+use tombolo_core::{
+    NamespaceId, Record, element,
+    feed::{ChangesOf, Feed},
+};
 use tombolo_edge::{ask::Question, gateway::Gateway, memory::record_bytes};
 use tombolo_shard::{Consistency, FeedHead, FeedRequest, Shard, ShardError};
 use tombolo_storage::ScanRange;
@@ -73,6 +76,9 @@ pub struct ReadFeed {
     pub(super) feed: Bytes,
     #[prost(uint64, tag = "4")]
     pub(super) bytes_max: u64,
+    /// Whether the request has [`ChangesOf::AllKeys`].
+    #[prost(bool, tag = "5")]
+    pub(super) follows_all_keys: bool,
 }
 
 #[derive(Clone, prost::Message)]
@@ -95,8 +101,11 @@ impl Question for ReadFeed {
         shard: &Shard,
         _: Instant,
     ) -> Result<FeedStep, Status> {
-        let (request, mut feed): (FeedRequest, Feed) =
-            (unpack(&self.request)?, unpack(&self.feed)?);
+        let mut request: FeedRequest = unpack(&self.request)?;
+        let mut feed: Feed = unpack(&self.feed)?;
+        if self.follows_all_keys {
+            request.changes_of = ChangesOf::AllKeys;
+        }
         shard.take_over_stream(self.index).await.map_err(|error| gateway.status(error))?;
         let (shard, bytes_max) = (shard.clone(), self.bytes_max);
         let read = blocking(move || {

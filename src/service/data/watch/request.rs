@@ -8,7 +8,7 @@ use tombolo_core::{
     access::Verb,
     catalog::Namespace,
     element,
-    feed::{Cursor, Filter, Origins, PendingSplits},
+    feed::{ChangesOf, Cursor, Filter, Origins, PendingSplits},
     level::CONTINUED_FEEDS,
     split::RangeShards,
     token::ResumeToken,
@@ -68,12 +68,21 @@ pub(super) fn decode(
     }
     let filter = Filter { start, end, origins: decode_origins(gateway, &message)? };
     let checkpoint_interval = decode_interval(&message)?;
+    let changes_of = match message.start {
+        Some(pb::watch_request::Start::ResumeToken(_)) => ChangesOf::AllKeys,
+        Some(pb::watch_request::Start::Snapshot(_)) | None => ChangesOf::SentKeys,
+    };
     let start = decode_start(gateway, namespace, message.start, &filter)?;
     let message_bytes_max = gateway.limits().max_message_bytes;
     let previous_bytes_max =
         message.previous.then(|| message_bytes_max.saturating_sub(OVERHEAD_BYTES));
-    let feed =
-        FeedRequest { namespace: namespace.id, rule: namespace.rule, filter, previous_bytes_max };
+    let feed = FeedRequest {
+        namespace: namespace.id,
+        rule: namespace.rule,
+        filter,
+        changes_of,
+        previous_bytes_max,
+    };
     Ok(WatchRequest { feed, start, checkpoint_interval, continues: message.continue_at_splits })
 }
 

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tombolo_core::{
     Dot, NamespaceId, Record, ShardId, VersionVector,
     document::Nodes,
-    feed::{Cursor, Feed, ShardCursor},
+    feed::{ChangesOf, Cursor, Feed, Progress, ShardCursor},
     split::RangeShards,
     witness::Witnesses,
 };
@@ -94,6 +94,16 @@ impl ShardFeed {
     pub(super) fn observe(&mut self, head: &FeedHead) {
         self.index = self.index.max(head.index);
         self.was_at_head = is_at(self.cursor(), head);
+    }
+
+    /// Before a snapshot, notes what all its pages will include. A watcher that resumes needs the later changes.
+    pub(super) fn begin_after(&mut self, head: &FeedHead) {
+        if self.cursor().progress == Progress::Start {
+            let mut cursor = self.cursor().clone();
+            cursor.delivered.join(&head.frontier);
+            cursor.witnesses.join(&head.witnesses);
+            self.feed = Feed::new(cursor);
+        }
     }
 
     fn position(&self) -> Position {
@@ -243,6 +253,7 @@ impl ShardFeed {
             request: pack(request),
             feed: pack(&self.feed.without_records()),
             bytes_max: ANSWER_BYTES.saturating_add(reserved) as u64,
+            follows_all_keys: request.changes_of == ChangesOf::AllKeys,
         };
         Box::pin(ask(Arc::clone(shared), self.id, question))
     }

@@ -91,6 +91,7 @@ impl Watcher {
         self.splits.advance(self.shared.gateway.topology().tree(), event, &mut self.feeds);
         for feed in &mut self.feeds {
             if let Some(head) = self.later_heads.remove(&feed.id) {
+                feed.begin_after(&head);
                 feed.observe(&head);
             }
         }

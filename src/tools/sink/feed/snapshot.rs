@@ -1,6 +1,6 @@
 //! The events of snapshots.
 //!
-//! The watch omits the changes of keys and elements that its snapshot has not reached. The receiver can
+//! Until it resumes, the watch omits the changes of keys and elements that its snapshot has not reached. The receiver can
 //! have these nevertheless, and would miss their deletion:
 //!
 //! * Keys that were delivered before a failure, but that the stored token does not cover. They are stored
@@ -214,7 +214,10 @@ impl Feed {
         // A new child, or a parent in the first snapshot, has no position to lose. Other children lose it with their parent.
         let follows_parent =
             self.parent(shard).is_some_and(|it| self.position.shard(it).in_snapshot);
-        if reason != ResetReason::Split || (self.has_delivered_from(shard) && !follows_parent) {
+        let has_delivered = self.has_delivered_from(shard);
+        // `ahead` has all that the receiver may have of such a snapshot.
+        let is_unbegun = self.position.shard(shard).in_snapshot && !has_delivered;
+        if !is_unbegun && (reason != ResetReason::Split || (has_delivered && !follows_parent)) {
             self.pass_gap(format!("shard {shard} needs a new snapshot: {cause}"))?;
             self.part.misses_deletions = true;
         }
