@@ -136,6 +136,9 @@ pub struct RunSink {
     /// Post batches of events to this URL; @FILE reads the URL from a file
     #[arg(long, value_name = "URL", group = "receiver", help_heading = "Webhook")]
     webhook: Option<String>,
+    /// Continue although the host or the path of the URL has changed, because the receiver has kept its data
+    #[arg(long, conflicts_with = "kafka", help_heading = "Webhook")]
+    same_receiver: bool,
     /// A file with further headers, one `Name: value` in each line
     #[arg(long, value_name = "FILE", conflicts_with = "kafka", help_heading = "Webhook")]
     webhook_headers_file: Option<PathBuf>,
@@ -323,6 +326,7 @@ async fn run(args: &RunSink, io: &mut Io) -> Result<Exit, Failure> {
         },
         accepts_gaps: args.consent.accepts(Harm::Loss),
         accepts_other_regions: args.consent.accepts(Harm::Overwrite),
+        is_same_receiver: args.same_receiver,
         lease: args.lease,
         instance: args.instance.clone(),
         process: crate::lock::holder(),
@@ -373,7 +377,7 @@ async fn delete(args: &DeleteSink, io: &mut Io) -> Result<Exit, Failure> {
     let DeleteSink { name, state_namespace, consent, connection } = args;
     let (client, _) = connection.connect(io, None).await?;
     let state = client.namespace(state_namespace);
-    if tombolo_sink::status(&state, Some(name)).await?.is_empty() {
+    if !tombolo_sink::exists(&state, name).await? {
         return Err(Failure::Absent(format!("there is no sink `{name}`")));
     }
     let text = "unless you empty the receiver, it would keep the keys whose deletion the sink has \
@@ -397,6 +401,7 @@ impl RunSink {
         if let Some(url) = &self.webhook {
             return Receiver::webhook(&WebhookOptions {
                 url: io.env(URL_VARIABLE).filter(|_| url == HIDDEN_URL).unwrap_or(url).to_owned(),
+                is_same_receiver: self.same_receiver,
                 headers_file: self.webhook_headers_file.clone(),
                 secret_files: self.webhook_secret_file.clone(),
                 format: match self.webhook_format {

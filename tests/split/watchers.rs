@@ -364,6 +364,7 @@ mod slow {
             record["position"]["shards"][id]["in_snapshot"] = json!(true);
             record["position"]["shards"][id]["generation"] = json!(1);
         }
+        record["report"]["receiverHash"] = json!("");
         us.namespace("sinks").put("finer", record.to_string()).await.unwrap();
         let finer = Sink::start(&program(), &new, "finer", Webhook::start().await);
         finer.webhook.wait_for_count("snapshot_completed", 3).await;

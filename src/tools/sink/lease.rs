@@ -6,7 +6,8 @@
 //!
 //! The record replicates, but only the region that has stored it knows that it is the latest. So a process in another
 //! region does not take over, unless the operator accepts that. During a partition, each side can then have an owner.
-//! Afterwards, one of them finds the other's record, and stops.
+//! Afterwards, one of them finds the other's record, and stops. The same can happen at a sink's first start, which has no
+//! region yet; then the other owner stops, too (`starts`).
 
 use std::time::Duration;
 
@@ -18,12 +19,14 @@ use crate::{
     Error, Options, Result,
     monitor::Monitor,
     now_ms,
-    position::{FORMAT, Owner, Position, Record, RegionLife, Topic},
+    position::{FORMAT, Owner, Position, Record, RegionLife, Shard, Topic},
     run::tree_of,
     seal::Sealer,
+    starts::FirstStarts,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const STARTS_INTERVAL: Duration = Duration::from_secs(3);
 const SAVE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// The right to deliver, in one region.
@@ -35,6 +38,9 @@ pub(crate) struct Lease<'a> {
     monitor: &'a Monitor,
     region: String,
     life: RegionLife,
+    starts: FirstStarts,
+    /// See [`Record::first_region`].
+    first_region: String,
     /// That of the last write.
     stored_token: Mutex<String>,
     /// The position that the next write stores.
@@ -55,7 +61,9 @@ impl<'a> Lease<'a> {
         cluster: &GetClusterResponse,
         held_in: Option<&str>,
     ) -> Result<Self> {
-        let lease = Self {
+        let mut lease = Self {
+            starts: FirstStarts::of(&keys, &options.name),
+            first_region: cluster.region.clone(),
             keys,
             sealer,
             options,
@@ -71,8 +79,16 @@ impl<'a> Lease<'a> {
         let start = || Position::start(tree_of(cluster).founding().into(), now_ms());
         loop {
             let (dot, record) = lease.wait_until_free().await?.unzip();
-            *lease.position.lock() = match (record, held_in) {
-                (Some(record), _) => lease.position_of(record),
+            let started_in = lease.starts.regions().await?;
+            let earlier =
+                started_in.iter().find(|region| **region == lease.region).or(started_in.first());
+            let first_region = match &record {
+                Some(record) => record.first_region.as_ref(),
+                None => earlier,
+            };
+            lease.first_region.clone_from(first_region.unwrap_or(&cluster.region));
+            *lease.position.lock() = match (record, held_in.or(earlier.map(String::as_str))) {
+                (Some(record), _) => lease.position_of(record)?,
                 (None, Some(region)) => {
                     lease.check_region(region)?;
                     start().after_gap("its position was deleted, or has not reached this region")
@@ -81,20 +97,54 @@ impl<'a> Lease<'a> {
             };
             *lease.dot.lock().await = dot;
             match lease.write(Some(owner)).await {
-                Ok(()) => return Ok(lease),
+                Ok(()) => {
+                    if !started_in.contains(&lease.first_region) {
+                        lease.starts.add(&lease.first_region).await?;
+                    }
+                    return Ok(lease);
+                }
                 Err(Error::LeaseLost(_)) => sleep(POLL_INTERVAL).await,
                 Err(error) => return Err(error),
             }
         }
     }
 
-    fn position_of(&self, record: Record) -> Position {
+    fn position_of(&self, record: Record) -> Result<Position> {
         let position = self.sealer.open(record.stored, self.monitor);
         let is_other_life = record.life.is_some_and(|life| life.differs_from(self.life));
         if record.report.region == self.region && is_other_life {
-            return position.after_gap("its region was recovered, restored or created again");
+            return Ok(position.after_gap("its region was recovered, restored or created again"));
         }
-        position
+        let known = record.report.receiver_hash;
+        let may_be_new = !known.is_empty() && known != self.monitor.report().receiver_hash;
+        let has_delivered = position.shards.values().any(Shard::has_seen_any);
+        if !may_be_new || !has_delivered || self.options.is_same_receiver {
+            return Ok(position);
+        }
+        // The position stays, so that the operator can correct the address.
+        let cause =
+            "it has another address than before; if it is the same webhook, add --same-receiver";
+        match self.options.accepts_gaps {
+            true => Ok(position.after_gap(cause)),
+            false => Err(Error::Gap(cause.to_owned())),
+        }
+    }
+
+    /// Waits until another region is known to have started this sink without this position.
+    pub(crate) async fn find_second_start(&self) -> Error {
+        if self.options.accepts_other_regions {
+            return std::future::pending().await;
+        }
+        loop {
+            // The watch and the renewals report a region that fails.
+            let regions = self.starts.regions().await.unwrap_or_default();
+            if let Some(other) = regions.iter().find(|region| **region != self.first_region) {
+                return Error::StartOver(format!(
+                    "the sink was also started in region {other}, so older changes may have replaced newer ones"
+                ));
+            }
+            sleep(STARTS_INTERVAL).await;
+        }
     }
 
     fn check_region(&self, last: &str) -> Result<()> {
@@ -167,7 +217,8 @@ impl<'a> Lease<'a> {
     pub(crate) async fn start_over(&self, topic: Option<Topic>, cause: &str) -> Result<()> {
         let last = Position { topic, ..self.position.lock().clone() };
         *self.position.lock() = last.after_gap(cause);
-        self.write(Some(self.owner)).await
+        self.write(Some(self.owner)).await?;
+        self.starts.forget(Some(&self.first_region)).await
     }
 
     /// Stores the position at intervals, until that fails.
@@ -211,6 +262,7 @@ impl<'a> Lease<'a> {
             stored: self.sealer.seal(position)?,
             report: self.monitor.report(),
             life: Some(self.life),
+            first_region: Some(self.first_region.clone()),
         };
         let value = serde_json::to_vec(&record).map_err(|error| Error::Other(error.to_string()))?;
         loop {

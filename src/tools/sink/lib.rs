@@ -27,6 +27,7 @@ mod refusal;
 mod registration;
 mod run;
 mod seal;
+mod starts;
 mod status;
 
 use std::time::{Duration, SystemTime};
@@ -41,7 +42,7 @@ pub use receiver::{
 };
 pub use refusal::RefusalOptions;
 pub use run::Sink;
-pub use status::{Report, State, Status, delete, status};
+pub use status::{Report, State, Status, delete, exists, status};
 
 /// The pauses after failures of a region or of the receiver.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
@@ -65,6 +66,8 @@ pub struct Options {
     pub accepts_gaps: bool,
     /// Whether the sink continues from a position of another region, instead of [`Error::OtherRegion`].
     pub accepts_other_regions: bool,
+    /// Whether a webhook with another host or path has what the sink has delivered so far.
+    pub is_same_receiver: bool,
     /// How long other processes of this sink wait after this one has crashed.
     pub lease: Duration,
     /// A process replaces one with the same instance name without waiting.

@@ -23,6 +23,8 @@ pub(crate) struct Record {
     pub(crate) report: Report,
     /// Of the region that the report names. Releases before 0.7 omit it.
     pub(crate) life: Option<RegionLife>,
+    /// The region of the first start from which this position descends. Releases before 0.7 omit it.
+    pub(crate) first_region: Option<String>,
 }
 
 /// Changes when a region is recovered, restored or created again. Its stored positions may then have gone back with its

@@ -144,6 +144,11 @@ impl Receiver {
         }
     }
 
+    /// Changes if the receiver may be another one. Kafka's topics are recognized by their offsets instead.
+    pub(crate) fn hash(&self) -> String {
+        self.as_webhook().map_or_else(|| "kafka".to_owned(), webhook::Webhook::hash)
+    }
+
     pub(crate) fn wants(&self, event: &Event) -> bool {
         self.as_webhook().is_none_or(|it| it.wants(event))
     }

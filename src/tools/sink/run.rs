@@ -81,7 +81,10 @@ impl Sink {
             lease_ms: millis(options.lease),
         };
         let monitor = Monitor::new(&options.name, log);
-        monitor.update(|it| it.report.receiver = receiver.to_string());
+        monitor.update(|progress| {
+            progress.report.receiver = receiver.to_string();
+            progress.report.receiver_hash = receiver.hash();
+        });
         if let Some(warning) = receiver.warning() {
             monitor.log(Warning::Advice.of(warning));
         }
@@ -201,6 +204,7 @@ impl Sink {
                 biased;
                 error = lease.expired() => Err(error),
                 error = Box::pin(lease.renew()) => Err(error),
+                error = Box::pin(lease.find_second_start()) => Err(error),
                 error = Box::pin(follow_policies(&client, options)) => Err(error),
                 never = Box::pin(registration.follow(&lease, monitor)) => match never {},
                 result = delivery => result,

@@ -9,6 +9,7 @@ use crate::{
     Error, Result, now_ms,
     position::Record,
     registration::{Registration, reader_name},
+    starts::FirstStarts,
 };
 
 /// What a process reports about itself.
@@ -19,6 +20,8 @@ pub struct Report {
     pub region: String,
     /// The brokers and topic, or the webhook's host.
     pub receiver: String,
+    /// Tells webhooks with different hosts or paths apart, and from Kafka. Empty before release 0.7.
+    pub receiver_hash: String,
     /// The age of the oldest write in the current batch; 0 if there is nothing to deliver.
     pub lag_ms: u64,
     /// Events that the receiver has acknowledged since the process started.
@@ -101,13 +104,23 @@ pub async fn status(state: &Keyspace, name: Option<&str>) -> Result<Vec<Status>>
     Ok(sinks)
 }
 
+/// Whether a sink has a position, or had one that was not deleted with [`delete`].
+///
+/// # Errors
+/// As [`status`].
+pub async fn exists(state: &Keyspace, name: &str) -> Result<bool> {
+    let has_position = !status(state, Some(name)).await?.is_empty();
+    Ok(has_position || !FirstStarts::of(state, name).regions().await?.is_empty())
+}
+
 /// Deletes the position of a sink, and lets the contacted region trim the changes that it has kept for the sink.
 ///
 /// # Errors
 /// As any write, and if the sink is running.
 pub async fn delete(client: &Client, state: &Keyspace, name: &str) -> Result<()> {
     let got = state.get(name).await?;
-    let Some(version) = got.versions.first() else { return Ok(()) };
+    let starts = FirstStarts::of(state, name);
+    let Some(version) = got.versions.first() else { return starts.forget(None).await };
     let running = || Error::Other(format!("the sink `{name}` is running; stop it first"));
     let sink = decode(state, name, version)?;
     if sink.process.is_some() && sink.state != State::Unresponsive {
@@ -120,7 +133,7 @@ pub async fn delete(client: &Client, state: &Keyspace, name: &str) -> Result<()>
         Err(error) => return Err(error.into()),
     }
     let outcome = state.commit().check_dot(name, version.dot).delete(name).await?;
-    if outcome.committed { Ok(()) } else { Err(running()) }
+    if outcome.committed { starts.forget(None).await } else { Err(running()) }
 }
 
 fn decode(keys: &Keyspace, name: &str, version: &Version) -> Result<Status> {

@@ -5,7 +5,9 @@ use std::time::Duration;
 use futures::StreamExt;
 use serde_json::{Value, json};
 use tombolo_client::{WatchEvent, proto::Rule};
-use tombolo_testing::{Cluster, frequent_cleanup, wait_until, wait_until_no_tombstones};
+use tombolo_testing::{
+    Cluster, US_AND_EU, frequent_cleanup, wait_until, wait_until_no_tombstones, world::World,
+};
 
 use super::harness::{Sink, Webhook, create, end_registration, status};
 
@@ -93,6 +95,8 @@ async fn a_sink_starts_over_only_with_consent() {
     cluster.command("us", "sink delete people --accept loss").await.fails(1, "is running");
     positions.delete("people").await.unwrap();
     sink.fails(4, "its position was deleted").await;
+    starts_over_after("its position was deleted").await.terminate().await;
+    positions.delete("people").await.unwrap();
     let sink = starts_over_after("its position was deleted").await;
 
     cluster.command("us", "ctl namespace delete people --yes").await.reports();
@@ -112,6 +116,9 @@ async fn a_sink_starts_over_only_with_consent() {
     cluster.command("us", "sink delete people").await.fails(4, "add --accept loss");
     cluster.command("us", "sink delete people --accept loss").await.reports();
     cluster.command("us", "sink status people").await.fails(3, "there is no sink");
+    let sink = start("");
+    sink.wait_for_log("the snapshot is delivered").await;
+    sink.terminate().await;
     let ends = webhook.of_type("snapshot_completed");
     assert!(ends.is_sorted_by(|a, b| a["min_generation"].as_u64() < b["min_generation"].as_u64()));
     cluster.stop().await;
@@ -139,4 +146,59 @@ async fn a_sink_stays_in_the_region_of_its_position() {
     assert!(!sink.output().contains("of region eu"), "{}", sink.output());
     sink.terminate().await;
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sink_continues_at_another_url_only_if_that_is_the_same_receiver() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let us = cluster.client("us").await;
+    let endpoint = &cluster.addresses("us")[0];
+    create(&[&us], "sinks", Rule::Lww).await;
+    us.namespace("default").put("k", "v").await.unwrap();
+    let webhook = Webhook::start().await;
+    let start = |rest: &str| {
+        let url = &webhook.url;
+        Sink::start(&format!("sink run default -e {endpoint} --webhook {url}{rest}"))
+    };
+    let runs = async |rest: &str, log: &str| {
+        let sink = start(rest);
+        sink.wait_for_log(log).await;
+        sink.terminate().await;
+    };
+    runs("", "the snapshot is delivered").await;
+    start("/moved").fails(4, "add --same-receiver").await;
+    for rest in ["?key=new", "/moved --same-receiver", "/moved"] {
+        runs(rest, "starting with the stored position").await;
+    }
+    assert_eq!(webhook.changes("k").len(), 1);
+    runs("/new --accept loss", "the snapshot is delivered").await;
+    assert_eq!(webhook.changes("k").len(), 2);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sink_that_has_begun_on_both_sides_of_a_partition_stops_afterwards() {
+    let world = World::start_with(&US_AND_EU, |_| {}).await;
+    create(&[&world.client("us"), &world.client("eu")], "sinks", Rule::Lww).await;
+    let webhook = Webhook::start().await;
+    let start =
+        |region, more| Sink::of("default", &world.cluster.addresses(region)[0], &webhook, more);
+    world.cut_off("eu");
+    let early = start("eu", "");
+    early.wait_for_log("the snapshot is delivered").await;
+    early.terminate().await;
+    // The later position replaces the other one, so nothing disturbs the lease of this process.
+    let late = start("us", "");
+    late.wait_for_log("the snapshot is delivered").await;
+    world.heal();
+    late.fails(4, "also started in region eu").await;
+
+    let sink = start("us", "--accept loss");
+    sink.wait_for_log("the snapshot is delivered").await;
+    sink.terminate().await;
+    assert_eq!(
+        world.client("us").namespace("sinks").get("default/eu").await.unwrap().value(),
+        None
+    );
+    world.stop().await;
 }

@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use aws_lc_rs::digest::{SHA256, digest};
 use chrono::DateTime;
 use reqwest::{
     Client, Response, StatusCode, Url,
@@ -47,6 +48,8 @@ const RESERVED: [&str; 6] = [
 pub struct WebhookOptions {
     /// A URL, or `@` and the path of a file that has it.
     pub url: String,
+    /// Whether that file may change the host or the path while the sink runs.
+    pub is_same_receiver: bool,
     /// A file with one `Name: value` in each line.
     pub headers_file: Option<PathBuf>,
     /// Files with one key each. A request has the signatures of all.
@@ -138,6 +141,13 @@ impl Webhook {
         self.url.origin().ascii_serialization()
     }
 
+    /// Of the host and the path. It is too short to confirm a guess of a secret path.
+    pub(super) fn hash(&self) -> String {
+        let host = self.url.host_str().unwrap_or_default();
+        let address = format!("{host}:{}{}", self.url.port().unwrap_or(0), self.url.path());
+        tombolo_json::base64(&digest(&SHA256, address.as_bytes()).as_ref()[..3])
+    }
+
     pub(super) fn warning(&self) -> Option<&'static str> {
         if !self.keys.iter().all(Key::is_standard) {
             Some("Standard Webhooks expects a secret of 24 to 64 bytes, in base64 after whsec_")
@@ -157,7 +167,16 @@ impl Webhook {
         events: &[Event],
         monitor: &Monitor,
     ) -> Result<(), Failure> {
-        if let Some(renewed) = self.files.renew(monitor, || Self::new(&self.options)) {
+        let hash = self.hash();
+        let read = || {
+            let renewed = Self::new(&self.options)?;
+            if renewed.hash() != hash && !self.options.is_same_receiver {
+                let text = "the URL has another host or path, which needs --same-receiver";
+                return Err(Error::Options(text.to_owned()));
+            }
+            Ok(renewed)
+        };
+        if let Some(renewed) = self.files.renew(monitor, read) {
             *self = Self { has_delivered: self.has_delivered, ..renewed };
         }
         let Message { id, body } = match (self.options.format, events) {
