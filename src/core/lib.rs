@@ -25,6 +25,7 @@ pub mod branch;
 pub mod catalog;
 pub mod change;
 pub mod clock_guard;
+pub mod cluster_id;
 pub mod codec;
 pub mod command;
 pub mod commit;

@@ -195,7 +195,7 @@ pub fn found(config: &Config, is_set: impl Fn(&str) -> bool) -> anyhow::Result<(
     let (name, link) = (config.region.clone(), vec![node.link.clone()]);
     let key = config.cluster_key.as_ref();
     let mut assignment = Assignment {
-        cluster_id: format!("tombolo-{}", &random()[..8]),
+        cluster_id: tombolo_core::cluster_id::generate(uuid::Uuid::new_v4().as_fields().0),
         cluster_key: key.map_or_else(String::new, |key| key.expose().to_owned()),
         region: name.clone(),
         node_id: node.id,

@@ -11,6 +11,7 @@ use tombolo_backup::{
     choose_for_restore, complete_backups,
 };
 use tombolo_client::proto::GetClusterResponse;
+use tombolo_core::cluster_id;
 
 use super::at::RestoreTime;
 use crate::consent::{Consent, Consequence, Harm};
@@ -21,8 +22,17 @@ use crate::io::Io;
 const HEALTHY_LAG_MS: u64 = 90_000;
 /// The name of a backup has whole seconds.
 const NAME_ROUNDING_MS: u64 = 1000;
-/// A server without a configuration gives its cluster a random id with this prefix.
-const RANDOM_ID_PREFIX: &str = "tombolo-";
+
+/// A complete backup, with its name.
+type NamedBackup = (String, Summary);
+
+/// The state that a restore will bring back, before anything is replayed.
+enum RestorePlan {
+    Stored(Box<NamedBackup>),
+    Time(SystemTime),
+    /// The last archived state of a period.
+    End(Box<Period>),
+}
 
 /// What the user has asked for.
 pub(super) struct Wanted<'a> {
@@ -47,7 +57,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    fn stored((name, summary): (String, Summary)) -> Self {
+    fn stored((name, summary): NamedBackup) -> Self {
         Self { proven_ms: begun_ms(&name), name, summary, rebuilt: None }
     }
 
@@ -100,62 +110,100 @@ impl<'a> Sources<'a> {
         io: &mut Io,
     ) -> Result<Source, Failure> {
         let (chosen, mut harms) = self.choose(wanted).await?;
-        let is_related = |summary: &Summary| summary.is_of_same_cluster(&chosen.1);
         let mut periods = self.periods.clone();
-        periods.retain(|period| is_related(&period.summary));
-        if let Some(RestoreTime::At(time)) = wanted.at {
-            if wanted.fills_member {
+        periods.retain(|period| period.summary.is_of_same_cluster(&chosen.1));
+        let (plan, losses) = match wanted.at {
+            Some(RestoreTime::At(_)) if wanted.fills_member => {
                 let text = "this region has others, which would send it the later writes again: restore a time in a \
                             new cluster, or one namespace with --as";
                 return Err(Failure::Usage(text.to_owned()));
             }
-            consent.check(&harms, "restored", io)?;
-            return self.find_time(time, &chosen.1, periods, wanted).await;
-        }
-        let newest = self.listing.complete.iter().rfind(|(_, summary)| is_related(summary));
-        let newest = newest.filter(|_| wanted.name.is_some()).unwrap_or(&chosen).clone();
-        if wanted.fills_member {
-            periods.retain(|period| period.summary.region == wanted.cluster.region);
-        }
-        let latest = latest_period(&periods, &newest.0, wanted);
-        if wanted.name.is_some() && wanted.at.is_none() {
-            // Whoever names an older backup wants an older state. The name of the newest may only choose the cluster.
-            let starts_cluster = wanted.namespace.is_none() && !wanted.fills_member;
-            if let Some(period) = latest.filter(|_| starts_cluster && newest.0 == chosen.0) {
-                harms.push(Harm::Loss.of(format!(
-                    "backup {} lacks the changes that are archived up to {}; --at latest restores them, too",
-                    chosen.0,
-                    show(reach(period))
-                )));
-            }
-            consent.check(&harms, "restored", io)?;
-            return Ok(Source::stored(chosen));
-        }
-        if wanted.fills_member {
-            harms.extend(latest.and_then(|period| unreplicated_writes(period, wanted.cluster)));
-        } else {
-            harms.extend(self.unusable_changes(&periods, latest));
-        }
+            Some(RestoreTime::At(time)) => (RestorePlan::Time(time), Vec::new()),
+            None if wanted.name.is_some() => self.plan_named(&chosen, &periods, wanted),
+            _ if wanted.fills_member => self.plan_member(&chosen, &periods, wanted),
+            _ => self.plan_latest(&chosen, &periods, wanted).await,
+        };
+        harms.extend(losses.iter().map(|text| Harm::Loss.of(tombolo_text::printable(text))));
         consent.check(&harms, "restored", io)?;
-        for (region, horizon) in
-            latest.filter(|_| !wanted.fills_member).iter().flat_map(|period| &period.horizons)
-        {
-            self.target.note(&tombolo_text::printable(&format!(
-                "the archive has all writes of region {region} up to {}",
-                show(horizon.ms)
-            )));
+        match plan {
+            RestorePlan::Stored(backup) => Ok(Source::stored(*backup)),
+            RestorePlan::Time(time) => self.find_time(time, &chosen.1, periods, wanted).await,
+            RestorePlan::End(period) => {
+                for (region, horizon) in &period.horizons {
+                    self.target.note(&tombolo_text::printable(&format!(
+                        "the archive has all writes of region {region} up to {}",
+                        show(horizon.ms)
+                    )));
+                }
+                self.replay_all(&period, wanted.namespace).await
+            }
         }
-        match latest.filter(|_| !wanted.fills_member) {
-            Some(period) => self.replay_all(period, wanted.namespace).await,
-            None => Ok(Source::stored(newest)),
-        }
+    }
+
+    /// With a name, the newest backup of its cluster. Without a name, the chosen backup is the newest that suits.
+    fn newest<'b>(&'b self, chosen: &'b NamedBackup, wanted: &Wanted<'_>) -> &'b NamedBackup {
+        let mut backups = self.listing.complete.iter();
+        let newest = backups.rfind(|(_, summary)| summary.is_of_same_cluster(&chosen.1));
+        newest.filter(|_| wanted.name.is_some()).unwrap_or(chosen)
+    }
+
+    /// Whoever names an older backup wants an older state. The name of the newest may only choose the cluster.
+    fn plan_named(
+        &self,
+        named: &NamedBackup,
+        periods: &[Period],
+        wanted: &Wanted<'_>,
+    ) -> (RestorePlan, Vec<String>) {
+        let starts_cluster = wanted.namespace.is_none() && !wanted.fills_member;
+        let may_mean_latest = starts_cluster && self.newest(named, wanted).0 == named.0;
+        let later = latest_period(periods, &named.0, wanted).filter(|_| may_mean_latest);
+        let loss = later.map(|period| {
+            format!(
+                "backup {} lacks the changes that are archived up to {}; --at latest restores them, too",
+                named.0,
+                show(reach(period))
+            )
+        });
+        (RestorePlan::Stored(Box::new(named.clone())), Vec::from_iter(loss))
+    }
+
+    /// A region that has others is filled from a full backup, because only that has exact frontiers.
+    fn plan_member(
+        &self,
+        chosen: &NamedBackup,
+        periods: &[Period],
+        wanted: &Wanted<'_>,
+    ) -> (RestorePlan, Vec<String>) {
+        let newest = self.newest(chosen, wanted);
+        let mut own = periods.to_vec();
+        own.retain(|period| period.summary.region == wanted.cluster.region);
+        let later = latest_period(&own, &newest.0, wanted);
+        let loss = later.and_then(|period| unreplicated_writes(period, wanted.cluster));
+        (RestorePlan::Stored(Box::new(newest.clone())), Vec::from_iter(loss))
+    }
+
+    /// The latest state, for a new cluster or for one namespace.
+    async fn plan_latest(
+        &self,
+        chosen: &NamedBackup,
+        periods: &[Period],
+        wanted: &Wanted<'_>,
+    ) -> (RestorePlan, Vec<String>) {
+        let newest = self.newest(chosen, wanted);
+        let latest = latest_period(periods, &newest.0, wanted);
+        let mut losses = self.damaged_changes(periods, latest);
+        let Some(latest) = latest else {
+            return (RestorePlan::Stored(Box::new(newest.clone())), losses);
+        };
+        losses.extend(self.writes_elsewhere(periods, latest).await);
+        (RestorePlan::End(Box::new(latest.clone())), losses)
     }
 
     /// The named backup, or the newest that suits the region, and the reasons to doubt that choice.
     async fn choose(
         &self,
         wanted: &Wanted<'_>,
-    ) -> Result<((String, Summary), Vec<Consequence>), Failure> {
+    ) -> Result<(NamedBackup, Vec<Consequence>), Failure> {
         let cluster = wanted.cluster;
         if wanted.name.is_some() {
             let (backup, summary) = Backup::open(self.target, wanted.name).await?;
@@ -171,7 +219,7 @@ impl<'a> Sources<'a> {
             )
         }));
         // A new cluster with a random id cannot have backups of its own.
-        let is_unnamed = |id: &str| wanted.namespace.is_none() && id.starts_with(RANDOM_ID_PREFIX);
+        let is_unnamed = |id: &str| wanted.namespace.is_none() && cluster_id::is_generated(id);
         if summary.cluster_id != cluster.cluster_id
             && !(cluster.detached
                 || is_unnamed(&cluster.cluster_id)
@@ -247,8 +295,7 @@ impl<'a> Sources<'a> {
         period: &Period,
         namespace: Option<&str>,
     ) -> Result<Source, Failure> {
-        let others = period.horizons.keys().filter(|name| **name != period.summary.region);
-        let without = Vec::from_iter(others.cloned());
+        let without = other_regions(period);
         let time = reach(period);
         self.archive.periods = vec![period.clone()];
         let at = RestoreAt { time, without: &without, namespace, identities: self.identities };
@@ -256,31 +303,45 @@ impl<'a> Sources<'a> {
         Ok(Source::replayed(period, rebuilt, time))
     }
 
-    /// The signs that the place has, or had, changes that the restore of the `latest` period lacks.
-    fn unusable_changes(&self, periods: &[Period], latest: Option<&Period>) -> Vec<Consequence> {
-        let mut texts = Vec::new();
+    /// The signs that the place once had changes that the restore of the `latest` period lacks.
+    fn damaged_changes(&self, periods: &[Period], latest: Option<&Period>) -> Vec<String> {
         let damage =
             latest.into_iter().chain(periods.last()).find_map(|period| period.damage.as_ref());
-        texts.extend(damage.map(|damage| format!("later changes cannot be used: {damage}")));
+        let mut texts =
+            Vec::from_iter(damage.map(|damage| format!("later changes cannot be used: {damage}")));
         if self.target.has_damaged_chain() {
             texts.push(
                 "the continuous backup that is named above may have later changes".to_owned(),
             );
         }
-        let is_ahead = |other: &&Period| {
-            let arrived = latest.and_then(|period| period.horizons.get(&other.summary.region));
-            arrived.is_some_and(|horizon| horizon.ms + HEALTHY_LAG_MS < reach(other))
-        };
-        texts.extend(periods.iter().rfind(is_ahead).map(|other| {
-            format!(
-                "region {0} has archived writes up to {1} that had not reached the restored region; afterwards, get \
-                 them with `{2} --at {1} --without REGION -n NAMESPACE --as NEW_NAME`",
-                other.summary.region,
-                show(reach(other)),
-                other.backup
-            )
-        }));
-        texts.iter().map(|text| Harm::Loss.of(tombolo_text::printable(text))).collect()
+        texts
+    }
+
+    /// What only the followers of other regions have archived. Times cannot tell that: the horizons of two followers
+    /// always differ, by minutes if they are idle.
+    async fn writes_elsewhere(&self, periods: &[Period], restored: &Period) -> Vec<String> {
+        let mut texts = Vec::new();
+        for region in restored.horizons.keys().filter(|name| **name != restored.summary.region) {
+            let own = periods.iter().filter(|period| period.summary.region == *region);
+            let last = own.filter(|period| is_usable(period)).max_by_key(|period| reach(period));
+            let Some(other) = last.filter(|other| restored.until(&[]) < reach(other)) else {
+                continue;
+            };
+            match self.archive.has_writes_beyond(other, restored).await {
+                Ok(false) => {}
+                Ok(true) => texts.push(format!(
+                    "region {region} has archived writes up to {0} that had not reached the restored region {1}; \
+                     afterwards, get them with `{2} --at {0} --without {3} -n NAMESPACE --as NEW_NAME`",
+                    show(reach(other)),
+                    restored.summary.region,
+                    other.backup,
+                    other_regions(other).join(",")
+                )),
+                Err(error) => texts
+                    .push(format!("region {region} may have archived further writes: {error}")),
+            }
+        }
+        texts
     }
 
     /// The erasures and revocations that the source's cluster, or one that was restored from it, has recorded later.
@@ -354,6 +415,10 @@ fn reach(period: &Period) -> u64 {
     period.horizons.get(&period.summary.region).map_or(0, |horizon| horizon.ms)
 }
 
+fn other_regions(period: &Period) -> Vec<String> {
+    period.horizons.keys().filter(|name| **name != period.summary.region).cloned().collect()
+}
+
 fn is_usable(period: &Period) -> bool {
     period.from <= reach(period)
 }
@@ -378,18 +443,17 @@ fn latest_period<'a>(
     candidates.max_by_key(|period| (has_all(period), reach(period)))
 }
 
-/// A region that has others is filled from a full backup, because only that has exact frontiers. The others supply what
-/// it lacks, unless they never got it.
-fn unreplicated_writes(period: &Period, cluster: &GetClusterResponse) -> Option<Consequence> {
+/// The other regions supply what the full backup of a region lacks, unless they never got it.
+fn unreplicated_writes(period: &Period, cluster: &GetClusterResponse) -> Option<String> {
     let region = &cluster.region;
     let has_own_namespace =
         period.summary.policies.values().any(|residency| residency.holders == [region.as_str()]);
     let was_cut_off = period.until(&[]) + HEALTHY_LAG_MS < reach(period);
     (has_own_namespace || was_cut_off).then(|| {
-        Harm::Loss.of(format!(
+        format!(
             "a region that has others gets only the full backup, but the place has later writes that no other region \
              may have; after the recovery, get them with `{} --at latest -n NAMESPACE --as NEW_NAME`",
             period.backup
-        ))
+        )
     })
 }

@@ -11,7 +11,7 @@ use tombolo_backup::{
 };
 use tombolo_proto::v1::ExportChangesResponse;
 
-use crate::{Error, Progress, millis, show};
+use crate::{Error, Progress, millis, position::Position, show};
 
 /// The chains whose ends are read at once.
 const CHAINS_AT_ONCE: usize = 16;
@@ -161,6 +161,28 @@ impl<'a> Archive<'a> {
             period.damage.is_none()
                 && period.chains.last().is_some_and(|(last, _)| self.chains[*last].name() == chain)
         })
+    }
+
+    /// Whether the end of a period has writes that the end of `restored` lacks, in the namespaces that both follow. It needs
+    /// no private key.
+    ///
+    /// # Errors
+    /// If the last segments cannot be read.
+    pub async fn has_writes_beyond(
+        &self,
+        period: &Period,
+        restored: &Period,
+    ) -> Result<bool, Error> {
+        Ok(self.end_of(period).await?.exceeds(&self.end_of(restored).await?))
+    }
+
+    async fn end_of(&self, period: &Period) -> Result<Position, Error> {
+        let tree = period.summary.shard_map().tree();
+        let mut chains = period.chains.iter().rev();
+        let last = chains.find_map(|(chain, batches)| Some((*chain, batches.last()?.end - 1)));
+        let Some((chain, number)) = last else { return Ok(Position::new(tree, [])) };
+        let chain = &self.chains[chain];
+        Position::after(tree, chain, &chain.segment(number).await?).await
     }
 
     /// The period with the newest backup that can restore a time.

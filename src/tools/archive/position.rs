@@ -87,6 +87,24 @@ impl Position {
             .unwrap_or_default()
     }
 
+    /// Whether this has writes that another region's position lacks, in the namespaces that both have. One of the
+    /// regions may have split further.
+    pub(crate) fn exceeds(&self, other: &Self) -> bool {
+        let exceeds_in = |shard: u32, namespace: u32| {
+            let own = shard_id(shard);
+            let is_related = |id| self.tree.is_within(id, own) || self.tree.is_within(own, id);
+            let mut related = other.shards();
+            related.retain(|id| {
+                is_related(shard_id(*id)) && other.cursors[id].contains_key(&namespace)
+            });
+            let writes = self.frontier(shard, namespace);
+            related.into_iter().any(|id| !other.frontier(id, namespace).covers_all(&writes))
+        };
+        self.cursors
+            .iter()
+            .any(|(&shard, cursors)| cursors.keys().any(|&namespace| exceeds_in(shard, namespace)))
+    }
+
     /// Reads the next changes of a shard, with the options in `request`. If the shard has split, its children take its
     /// place, and there may be no response.
     pub(crate) async fn read(
@@ -144,5 +162,33 @@ impl Position {
         self.cursors.extend(children.map(|child| (child.0.into(), of_users.clone())));
         self.cursors.extend(is_catalog.then_some((shard, system)));
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tombolo_core::{Actor, RegionId};
+
+    use super::*;
+
+    /// Each cursor is a shard, a namespace, and its number of writes.
+    fn position(cursors: &[(u32, u32, u64)]) -> Position {
+        let mut position = Position::new(ShardTree::new(1), []);
+        for &(shard, namespace, writes) in cursors {
+            let actor = Actor { region: RegionId(2), incarnation: 1 };
+            let mut cursor = Cursor(Default::default());
+            cursor.0.frontier = VersionVector::from_iter([(actor, writes)]).to_bytes();
+            position.cursors.entry(shard).or_default().insert(namespace, cursor);
+        }
+        position
+    }
+
+    #[test]
+    fn one_write_of_a_common_namespace_exceeds_a_position_also_across_a_split() {
+        let restored = position(&[(0, 16, 5)]);
+        assert!(position(&[(0, 16, 6)]).exceeds(&restored));
+        assert!(!position(&[(0, 16, 5), (0, 17, 9)]).exceeds(&restored));
+        let split = position(&[(1, 16, 5), (2, 16, 6)]);
+        assert!(split.exceeds(&restored) && !restored.exceeds(&split));
     }
 }

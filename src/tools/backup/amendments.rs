@@ -136,9 +136,12 @@ impl Amendments {
         for encoded in std::mem::take(&mut items.ledger) {
             let conflict =
                 LedgerEntry::from_bytes(encoded.clone()).map_err(|error| error.to_string())?;
+            let ms = credible(conflict.loser.time, self.made);
+            let time = HybridTime::new(ms, 0).unwrap_or(conflict.loser.time);
+            let loser = Sibling { time, ..conflict.loser };
             let is_erased = self
                 .erasures_of(namespace.id)
-                .any(|set| set.covers_copy(namespace.rule, &conflict.key, &conflict.loser));
+                .any(|set| set.covers_copy(namespace.rule, &conflict.key, &loser));
             items.ledger.extend((!is_erased).then_some(encoded));
         }
         Ok(())

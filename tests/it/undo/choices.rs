@@ -136,3 +136,64 @@ async fn a_user_who_may_not_list_erasures_must_accept_that_erased_values_may_ret
     drop(place);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_backup_of_a_cluster_with_another_chosen_id_is_restored_only_by_its_name() {
+    let start_as = async |id: &'static str| {
+        Cluster::start_configured(&[("us", 1)], 1, move |config| {
+            id.clone_into(&mut config.cluster_id)
+        })
+        .await
+    };
+    let old = start_as("tombolo-prod").await;
+    old.client("us").await.namespace("default").put("key", "v").await.unwrap();
+    let place = Place::of(&old, "us");
+    place.run("backup create", "").await.succeeds();
+    let backup = place.first_backup().await;
+    old.stop().await;
+
+    let other = start_as("tombolo-staging").await;
+    let refused = place.run_in(&other, "backup restore", "").await;
+    refused.fails(4, "the place has no backup of cluster tombolo-staging");
+    place.run_in(&other, "backup restore", backup["name"].as_str().unwrap()).await.succeeds();
+    other.stop().await;
+
+    let unnamed = start_as("tombolo-3f945c9c").await;
+    place.run_in(&unnamed, "backup restore", "").await.succeeds();
+    unnamed.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_write_that_only_another_region_has_archived_needs_consent() {
+    let world = World::start_with(&US_AND_EU, |_| {}).await;
+    let place = Place::of(&world.cluster, "us");
+    let _follower = place.follow("").await;
+    let line = format!("backup follow {} --interval 200ms", place.folder.path().display());
+    let in_eu = world.cluster.command("eu", &line).spawn();
+    in_eu.wait_for_output("can be restored").await;
+    sleep(Duration::from_secs(1)).await;
+    let started = moment().await;
+    wait_until("both regions have archived", async || {
+        let periods = place.periods().await;
+        let started = humantime::parse_rfc3339(&started).unwrap();
+        periods.len() == 2 && periods.iter().all(|[_, until]| started <= *until)
+    })
+    .await;
+    let restore = |options: &str| place.run("backup restore", &format!("-n default {options}"));
+
+    world.cut_off("eu");
+    world.client("eu").namespace("default").put("late", "v").await.unwrap();
+    let written = moment().await;
+    let of_eu = format!("--at {written} --without us --as of-eu");
+    wait_until("eu has archived it", async || restore(&of_eu).await.code == Some(0)).await;
+    drop(in_eu);
+    let later = format!("--at {} --without eu --as of-us", moment().await);
+    wait_until("us has archived more", async || restore(&later).await.code == Some(0)).await;
+    restore("--as copy").await.fails(4, "region eu has archived writes");
+
+    world.heal();
+    place.wait_for(&moment().await).await;
+    restore("--as copy").await.succeeds();
+    assert_eq!(keys(&world.client("us"), "copy").await, ["late"]);
+    world.stop().await;
+}

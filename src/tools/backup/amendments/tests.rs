@@ -91,6 +91,28 @@ fn an_erased_value_leaves_the_records_and_the_ledger_and_a_later_one_stays() {
 }
 
 #[test]
+fn a_backup_from_before_an_erasure_keeps_no_value_that_a_wrong_clock_has_dated_later() {
+    let mut erased = ErasureSet::new(NamespaceId::DEFAULT);
+    erased.add(Selection::prefix(NamespaceId::DEFAULT, b"ada/"), hybrid(LAST_SEQ));
+    let mut amendments = amendments(Removals::default());
+    amendments.add_erasures(NamespaceId::DEFAULT.0, vec![erased]);
+    let ahead = Sibling { time: hybrid(3_600_000), ..write(2, Content::value("v")) };
+    let conflict = LedgerEntry {
+        key: "ada/city".into(),
+        loser: Sibling { dot: Dot { actor: ACTOR, seq: 1 }, ..ahead.clone() },
+        winner: ahead.dot,
+        winner_time: ahead.time,
+        cause: Cause::Rule,
+        recorded_at: ahead.time,
+    };
+    let stored = BackupItems {
+        ledger: vec![conflict.to_bytes()],
+        ..records(vec![record("ada/city", vec![ahead])])
+    };
+    assert_eq!(apply(&mut amendments, NamespaceId::DEFAULT, stored), BackupItems::default());
+}
+
+#[test]
 fn only_what_has_expired_since_the_restored_time_gets_the_new_deadline() {
     let new = SystemTime::now() + Duration::from_secs(60);
     let future = millis(new) + 60_000;
