@@ -96,11 +96,14 @@ test('an index that lacks keys says why, and gives its incomplete result on requ
   const demo = await sharedDemo();
   const notes = keys(demo, await demo.namespace('notes'));
   await notes.put('us', 'short', '{"title":"a"}');
+  for (const key of ['draft/1', 'draft/2']) await notes.put('us', key, '{}');
   const long = 'long'.padEnd(3000, 'g');
   await notes.put('us', long, JSON.stringify({ title: [...Array(3000).keys()] }));
   await assert.rejects(async () => createIndex(demo, notes.namespace, 'by-title', '/title', '--each', '/title'), /too many elements/);
   const page = await open(t, `#/data/${notes.namespace}?index=by-title`);
   await shows(page.getByRole('alert'), /The query could miss keys\..*lacks the key long/s);
+  await shows(page.getByRole('main'), /leaves out keys.*2 keys: \/title is missing\./s);
+  await shows(page.getByRole('main'), '1 key: /title has too many elements.');
   await link(page, 'Show the incomplete result').click();
   await shows(page.getByRole('status'), 'Keys may be missing.');
   await lists(page, ['short']);

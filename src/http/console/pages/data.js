@@ -9,7 +9,7 @@ import { session, useAllowed } from '../session.js';
 import { Name, Preview, keyBase64, keyOf, summary } from '../values.js';
 import { EntryDialog } from './data/entry.js';
 import { InNamespace, KeyFilter, LocalNote, Read } from './data/parts.js';
-import { Build, QueryForm, indexesOf, loadHits, queryOf } from './data/query.js';
+import { Coverage, QueryForm, indexesOf, loadHits, queryOf } from './data/query.js';
 import { keyCommand, readOptions } from './data/requests.js';
 
 /** @import { Entry, Index } from '../types.js' */
@@ -90,7 +90,7 @@ function Hits({ namespace, query }) {
   const index = indexesOf(namespace).get(query.index);
   if (!index) return html`<div class="card"><${Empty} title="This namespace has no such index." /></div>`;
   return html`<${QueryForm} namespace=${namespace.name} index=${index} query=${query} />
-    <${Build} namespace=${namespace.name} name=${query.index} />
+    <${Coverage} namespace=${namespace.name} name=${query.index} />
     ${index.perTag && !query.tag ? html`<div class="card"><${Empty} title="Enter a tag to query this index." /></div>` : html`<${Keys} namespace=${namespace} index=${index} query=${query} />`}`;
 }
 

@@ -10,7 +10,7 @@ import { Name, bytesOf, escaped, keyBase64, utf8 } from '../../values.js';
 import { onSubmit, onText } from './parts.js';
 import { keyArgument, readOptions } from './requests.js';
 
-/** @import { Entry, Index, IndexField, IndexStatus, Namespace } from '../../types.js' */
+/** @import { Entry, Index, IndexField, IndexStatus, LeftOutKeys, Namespace } from '../../types.js' */
 /** @typedef {Record<string, string>} Parameters */
 
 /** By their flags on the command line. @type {Record<string, { title: string, field: string }>} */
@@ -97,11 +97,36 @@ export async function loadHits(namespace, { request, isValid }, limit, local, si
   return { results, incomplete, previous: page && { page: pageBefore.get(page) }, next: pageToken && { page: pageToken }, skipsBack: !!page && !pageBefore.has(page) };
 }
 
-/** Nothing for a caller who may not list indexes. @param {{ namespace: string, name: string }} props */
-export function Build({ namespace, name }) {
+/** @param {LeftOutKeys} leftOut */
+function causeOf({ cause, field: path }) {
+  const field = escaped(utf8(path ?? '')) || 'the value';
+  /** @type {Record<string, string>} */
+  const causes = {
+    LEFT_OUT_CAUSE_NO_TAG: 'the key has no hash tag',
+    LEFT_OUT_CAUSE_NOT_JSON: 'the value is not JSON',
+    LEFT_OUT_CAUSE_MISSING: `${field} is missing`,
+    LEFT_OUT_CAUSE_OBJECT: `${field} is an object`,
+    LEFT_OUT_CAUSE_ARRAY: `${field} is an array, which needs --each`,
+    LEFT_OUT_CAUSE_NO_ELEMENTS: `${field} has no element that can be indexed`,
+    LEFT_OUT_CAUSE_TOO_LARGE: `${field} has too many elements`,
+  };
+  return causes[cause] ?? 'this version does not know the cause';
+}
+
+/** @param {{ status: IndexStatus }} props */
+function LeftOut({ status: { leftOut, leftOutCounted } }) {
+  if (!leftOut.length) return null;
+  return html`<${Note} title="This index leaves out keys, so no query finds them.">
+    ${leftOut.map((keys) => html`<div>${keys.atLeast || !leftOutCounted ? 'At least ' : ''}${plural(keys.keys, 'key')}: ${causeOf(keys)}.</div>`)}
+  <//>`;
+}
+
+/** The build of an index, or the keys that it leaves out. Nothing for a caller who may not list indexes. @param {{ namespace: string, name: string }} props */
+export function Coverage({ namespace, name }) {
   const poll = usePoll(session.value.may.observe ? (signal) => get(url`/v1/namespaces/${namespace}/indexes`, {}, { signal }) : null, [namespace], 4000);
   const status = /** @type {IndexStatus[] | undefined} */ (poll.data?.indexes)?.find((it) => it.name === name);
-  if (!status || status.ready) return null;
+  if (!status) return null;
+  if (status.ready) return html`<${LeftOut} status=${status} />`;
   return html`<${Note} title="Region ${session.value.region} is building this index.">
     About ${count(status.passedKeys)} of ${plural(status.keys, 'key')}; ${status.builtShards} of ${plural(status.shards, 'shard')} finished.
     <progress aria-label="Build of the index" max=${Number(status.keys) || 1} value=${status.passedKeys} />
