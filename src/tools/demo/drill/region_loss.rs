@@ -59,6 +59,8 @@ impl Rehearsal<'_> {
         if !self.skips_repair {
             self.run_at(other, &["ctl", "region", "fence", &lost.region, "--accept", "outage"])
                 .await?;
+            self.run_at(other, &["ctl", "region", "incomplete-commits", "--origin", &lost.region])
+                .await?;
         }
         self.start_region(lost, &["--set", "join=true"]).await?;
         if !self.skips_repair {
