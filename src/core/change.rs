@@ -73,7 +73,7 @@ impl Change {
     /// The number of the client that has requested the change, if it is known.
     pub fn client(&self) -> Option<u64> {
         let stamped = self.stamp.as_ref().map(|stamp| stamp.client).filter(|&client| client != 0);
-        self.request.map(|request| request.id.client).or(stamped)
+        stamped.or(self.request.map(|request| request.id.client))
     }
 
     /// The encoding, with its format version.
@@ -265,6 +265,10 @@ pub(crate) mod tests {
                 user: user.into(),
                 client,
                 purpose,
+                intents: (made % 3 != 0).then(|| {
+                    let intent = crate::intent::Intent { count: made, ..Default::default() };
+                    Vec::from_iter((made % 3 == 1).then_some(intent))
+                }),
             },
         );
         (any_actor(), 1u64..1 << 40, any_vector(), request, deltas, prop::option::of(stamp))

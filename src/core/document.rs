@@ -291,6 +291,15 @@ impl Edit {
         self.mode == Mode::Patch && leaves.peek().is_some() && leaves.all(|value| *value == NULL)
     }
 
+    /// The members that this patch removes.
+    pub(crate) fn removed_paths(&self) -> impl Iterator<Item = &[Bytes]> {
+        self.document.paths().filter(|path| {
+            self.mode == Mode::Patch
+                && !path.is_empty()
+                && self.document.node(path).is_some_and(|value| *value == NULL)
+        })
+    }
+
     /// The deadline after this edit. A patch keeps the `present` one, unless its client names another.
     pub(crate) fn deadline(
         &self,

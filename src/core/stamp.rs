@@ -6,8 +6,9 @@
 use bytes::Bytes;
 
 use crate::{
-    codec::{Codec, DecodeError, Reader, Writer, fields, variants},
+    codec::{Codec, DecodeError, Reader, Writer, variants},
     hlc::HybridTime,
+    intent::Intent,
 };
 
 /// Needs [`crate::level::STAMPS`].
@@ -17,9 +18,12 @@ pub struct Stamp {
     pub made: HybridTime,
     /// Empty if the caller was not identified.
     pub user: Bytes,
-    /// The number of the client, if the change has no request that names it; otherwise 0.
+    /// The number of the client, unless the change has a request whose id names it; otherwise 0.
     pub client: u64,
     pub purpose: Purpose,
+    /// In the order of their writes. Absent in a command, in the region's own work, in the parts of a large deletion, and
+    /// below [`crate::level::INTENTS`].
+    pub intents: Option<Vec<Intent>>,
 }
 
 /// What a change is for.
@@ -38,7 +42,23 @@ pub enum Purpose {
     Redo(u64),
 }
 
-fields!(Stamp { made, user, client, purpose });
+/// The encoding in a command.
+impl Codec for Stamp {
+    const BYTES_MIN: usize = HybridTime::BYTES_MIN + 3;
+
+    fn encode(&self, writer: &mut Writer) {
+        self.made.encode(writer);
+        self.user.encode(writer);
+        self.client.encode(writer);
+        self.purpose.encode(writer);
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let ((made, user), (client, purpose)) = Codec::decode(reader)?;
+        Ok(Self { made, user, client, purpose, intents: None })
+    }
+}
+
 variants!(Purpose { 0 = Request, 1 = Batch, 2 = Upkeep, 3 = Undo(plan), 4 = Redo(plan) });
 
 /// In a change, these flags precede the fields that differ from their usual values.
@@ -46,6 +66,9 @@ const MADE: u8 = 1;
 const USER: u8 = 2;
 const CLIENT: u8 = 4;
 const PURPOSE: u8 = 8;
+/// The list of intents is empty, or follows.
+const NO_INTENTS: u8 = 16;
+const INTENTS: u8 = 32;
 
 impl Stamp {
     /// The encoding in a change whose latest write has this `time`. It usually has one byte, and the user's name.
@@ -64,6 +87,9 @@ impl Stamp {
         if flags & PURPOSE != 0 {
             self.purpose.encode(writer);
         }
+        if let Some(intents) = self.intents.as_ref().filter(|_| flags & INTENTS != 0) {
+            intents.encode(writer);
+        }
     }
 
     pub(crate) fn decode_beside(
@@ -76,6 +102,10 @@ impl Stamp {
             user: if flags & USER != 0 { reader.bytes()? } else { Bytes::new() },
             client: if flags & CLIENT != 0 { reader.fixed64()? } else { 0 },
             purpose: if flags & PURPOSE != 0 { Codec::decode(reader)? } else { Purpose::Request },
+            intents: match flags & INTENTS {
+                0 => (flags & NO_INTENTS != 0).then(Vec::new),
+                _ => Some(Codec::decode(reader)?),
+            },
         };
         // Equal changes must have equal bytes.
         if stamp.flags(time) == flags { Ok(stamp) } else { Err(reader.invalid(flags.into())) }
@@ -87,5 +117,9 @@ impl Stamp {
             | flag(!self.user.is_empty(), USER)
             | flag(self.client != 0, CLIENT)
             | flag(self.purpose != Purpose::Request, PURPOSE)
+            | self
+                .intents
+                .as_ref()
+                .map_or(0, |list| if list.is_empty() { NO_INTENTS } else { INTENTS })
     }
 }

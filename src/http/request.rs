@@ -297,6 +297,13 @@ impl Input {
             Some(text) => {
                 let id = request_id::of_text(text, message, (self.shared.settings.written_level)());
                 request_id::check_repeatable(id)?;
+                let named = request_id::parse(text).filter(|named| *named != id);
+                if let Some(named) = named
+                    && let Some(field) = message.descriptor().get_field_by_name("client_number")
+                    && !message.has_field(&field)
+                {
+                    message.set_field(&field, Value::U64(named.client));
+                }
                 Some(id)
             }
             None if message.has_field(field) => None,

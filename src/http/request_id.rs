@@ -81,7 +81,7 @@ pub(crate) fn of_text(text: &[u8], request: &DynamicMessage, written_level: u32)
 }
 
 /// The id that a text names as `CLIENT-NUMBER`.
-fn parse(text: &[u8]) -> Option<RequestId> {
+pub(crate) fn parse(text: &[u8]) -> Option<RequestId> {
     let text = std::str::from_utf8(text).ok()?;
     let (client, number) = text.split_once('-')?;
     let id = RequestId { client: client.parse().ok()?, number: number.parse().ok()? };

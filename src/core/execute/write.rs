@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{
     ShardState, document,
     duplicates::result_of,
-    format5,
+    format5, intent,
     plan::{Plan, PlannedChange, Replacement},
     repair::{fold_in, fold_in_range, fold_in_values},
     seen,
@@ -284,11 +284,15 @@ pub(super) fn plan_all<S: ShardState>(
 ) -> Result<Result<Vec<WriteResult>, RejectedMutation>, S::Error> {
     let rejected = |mutation, error| Ok(Err(RejectedMutation { mutation, error }));
     let mut results = Vec::with_capacity(write.operations.len() + write.mutations.len());
-    for Operation { key, content, context } in &write.operations {
+    plan.begin_intents();
+    for operation @ Operation { key, content, context } in &write.operations {
         let is_blind = write.rule == Rule::Lww && context.is_none() && content.is_present();
         let record = if is_blind { plan.record_to_overwrite(key)? } else { plan.record(key)? };
+        let earlier = plan.len();
+        let intent = intent::of_operation(write, operation, &record);
         if *content == Content::Tombstone && seen::is_limited(write, key) {
             results.push(seen::delete(plan, record, key, context.as_ref()));
+            plan.note_intent(earlier, |_| intent);
             continue;
         }
         let supersedes = record.superseded_by(context.as_ref());
@@ -308,6 +312,7 @@ pub(super) fn plan_all<S: ShardState>(
         };
         let replacement = Replacement { supersedes, evicted };
         results.push(plan.write(record, key.clone(), content.clone(), replacement));
+        plan.note_intent(earlier, |_| intent);
     }
     let mut bytes_max = plan.bytes()
         + write.mutations.iter().map(Mutation::bytes).sum::<usize>()
@@ -318,10 +323,12 @@ pub(super) fn plan_all<S: ShardState>(
         bytes_max = bytes_max.max(bytes);
     }
     for (index, mutation) in write.mutations.iter().enumerate() {
+        let earlier = plan.len();
         match typed::mutate(plan, mutation, write.mutations[..index].last())? {
             Ok(written) => results.push(written),
             Err(error) => return rejected(index, error),
         }
+        plan.note_intent(earlier, |deltas| intent::of_mutation(write, mutation, deltas));
         let elements = plan.len() - write.operations.len();
         if elements > write.extent.elements_max() || plan.bytes() > bytes_max {
             return rejected(index, MutationError::TooManyElements);

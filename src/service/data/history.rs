@@ -230,7 +230,7 @@ fn withhold(mut write: pb::HistoryWrite) -> pb::HistoryWrite {
     pb::HistoryWrite { value: None, value_truncated: false, ..write }
 }
 
-fn encode_stamp(Stamp { made, user, client, purpose }: Stamp) -> pb::Stamp {
+fn encode_stamp(Stamp { made, user, client, purpose, .. }: Stamp) -> pb::Stamp {
     pb::Stamp {
         time: Some(timestamp(made)),
         user: String::from_utf8_lossy(&user).into_owned(),

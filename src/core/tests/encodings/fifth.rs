@@ -19,7 +19,13 @@ fn command(name: &str, command: &Command) -> Sample {
 
 pub(super) fn samples() -> [Sample; 6] {
     let (namespace, rule) = (NAMESPACE, Rule::Json);
-    let stamp = Stamp { made: LATER, user: data("ada"), client: 300, purpose: Purpose::Request };
+    let stamp = Stamp {
+        made: LATER,
+        user: data("ada"),
+        client: 300,
+        purpose: Purpose::Request,
+        intents: None,
+    };
     let stamped = Change { stamp: Some(stamp), ..change(None) };
     let erase = EraseRecords {
         namespace,

@@ -29,6 +29,7 @@ macro_rules! commit_of {
                 expiration: $expiration,
             }],
             request_id: $message.request_id,
+            client_number: $message.client_number,
             session_token: $message.session_token,
             ack_regions: $message.ack_regions,
         }

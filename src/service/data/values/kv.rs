@@ -107,6 +107,7 @@ impl Values {
             let pb::PutRequest { request_id, session_token, ack_regions, .. } = message;
             let mut prepared =
                 self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
+            self.name_client(&mut prepared.write, message.client_number);
             prepared.witnesses.extend(scope.witnesses_of(&message.key, &message.context));
             let local = || self.write_one(&prepared, call);
             self.regions.write_at_home(prepared.target(), call, message, local).await
@@ -126,6 +127,7 @@ impl Values {
             let pb::DeleteRequest { request_id, session_token, ack_regions, .. } = message;
             let mut prepared =
                 self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
+            self.name_client(&mut prepared.write, message.client_number);
             prepared.witnesses.extend(scope.witnesses_of(&message.key, &message.context));
             let local = || async { self.write_one(&prepared, call).await.map(delete_response) };
             self.regions.write_at_home(prepared.target(), call, message, local).await
@@ -147,6 +149,7 @@ impl Values {
             let pb::MutateRequest { request_id, session_token, ack_regions, .. } = message;
             let mut prepared =
                 self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
+            self.name_client(&mut prepared.write, message.client_number);
             prepared.witnesses.extend(scope.witnesses_of(&message.key, &message.context));
             let local = || async {
                 let (results, revision) = self.write_unchecked(&prepared, call).await?;
@@ -206,6 +209,7 @@ impl Values {
             client = prepared.write.request.take().map_or(0, |id| id.client);
         }
         prepared.write.stamp = self.stamp(&prepared.namespace, purpose, client);
+        self.name_client(&mut prepared.write, message.client_number);
         prepared.span =
             self.span_of(&prepared.write, &prepared.shard, is_in_place, call.deadline).await?;
         if let Some(lock) = LockWrite::of(&prepared.write)

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use tombolo_core::{
     access::Verb,
+    command::Write,
     level,
     stamp::{Purpose, Stamp},
 };
@@ -27,6 +28,13 @@ impl Values {
         }
         let user = Bytes::copy_from_slice(user.as_bytes());
         Some(Box::new(Stamp { user, client, purpose, ..Stamp::default() }))
+    }
+
+    /// Attributes a write to the client that its request names apart from its id, if any.
+    pub(super) fn name_client(&self, write: &mut Write, client: u64) {
+        if client != 0 && level::INTENTS <= self.gateway.topology().written_level() {
+            write.stamp.get_or_insert_default().client = client;
+        }
     }
 }
 
