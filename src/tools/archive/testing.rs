@@ -42,6 +42,8 @@ pub(crate) struct World {
     pub(crate) logs: [Vec<(usize, u64, Change)>; 3],
     /// The time of an erasure of all keys, once the catalog has it.
     pub(crate) erased: Option<u64>,
+    /// Whether the archive has the intents of changes, as from release level 6 on.
+    pub(crate) has_intents: bool,
     /// By the numbers of requests, the hashes of the keys of commits over both shards.
     spans: BTreeMap<u64, Vec<u64>>,
     requests: u64,
@@ -58,6 +60,7 @@ impl World {
             states,
             logs: Default::default(),
             erased: None,
+            has_intents: true,
             spans: BTreeMap::new(),
             requests: 0,
         }
@@ -166,7 +169,11 @@ impl World {
                 .and_then(|it| self.spans.get(&it.id.number))
                 .cloned()
                 .unwrap_or_default();
-            let changes = vec![Change { commit, ..change.clone() }.to_bytes()];
+            let mut change = Change { commit, ..change.clone() };
+            if let Some(stamp) = change.stamp.as_mut().filter(|_| !self.has_intents) {
+                stamp.intents = None;
+            }
+            let changes = vec![change.to_bytes()];
             let namespaces = vec![NamespaceChanges {
                 namespace_id: NS.0,
                 rule: self.rule.to_byte().into(),
@@ -224,4 +231,9 @@ pub(crate) fn account(number: usize) -> Bytes {
 
 pub(crate) fn number(value: &[u8]) -> i64 {
     std::str::from_utf8(value).unwrap().parse().unwrap()
+}
+
+/// As `sized` of the tests' support, which would link the server.
+pub(crate) fn sized<T>(small: T, full: T) -> T {
+    if std::env::var_os("TOMBOLO_FULL_SIZE").is_some() { full } else { small }
 }

@@ -145,7 +145,6 @@ impl Analysis {
             let mut met = event.plans.clone();
             met.extend(event.commit.iter().flat_map(|&commit| &selection.commits[commit].plans));
             is_own |= met.contains(&own);
-            let is_selected = !met.is_empty();
             if event.is_in_backup {
                 // Its clock was ahead, or it belongs to an earlier plan.
                 oldest = if met.contains(&own) {
@@ -163,7 +162,7 @@ impl Analysis {
                 .iter()
                 .filter_map(|&id| plans.filter(id))
                 .fold(oldest, |oldest, filter| oldest.min(filter.since));
-            replay.add(&event, class_of(&event, pass), is_selected);
+            replay.add(&event, class_of(&event, pass));
         }
         if has_foreign_undo {
             return Ok((
@@ -228,7 +227,9 @@ impl Analysis {
 fn class_of(event: &Event, pass: &Pass<'_>) -> Class {
     match event.purpose {
         Purpose::Undo(_) | Purpose::Redo(_) => Class::Undo,
-        _ if event.writes.iter().all(|write| write.0.sibling.content.is_expiry()) => Class::Expiry,
+        Purpose::Upkeep if event.writes.iter().all(|write| write.0.sibling.content.is_expiry()) => {
+            Class::Expiry
+        }
         _ if pass.plans.any_is_active(&event.plans)
             || event.commit.is_some_and(|it| pass.fates.is_reversed(it)) =>
         {

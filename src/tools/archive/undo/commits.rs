@@ -250,8 +250,7 @@ impl Scan {
             event.purpose == Purpose::Upkeep && !contents.clone().any(Content::is_present);
         let builds = !seen.is_empty()
             && !is_erasure
-            && contents
-                .any(|content| !matches!(content, Content::Count { .. }) && !content.is_expiry());
+            && contents.any(|content| !matches!(content, Content::Count { .. }));
         let is_plain = event.commit.is_none() && event.plans.is_empty();
         if builds
             && !(is_plain && self.views.insert(dot.actor, seen.clone()).as_ref() == Some(&seen))

@@ -1,7 +1,7 @@
 //! Replays the history of one key twice: as it is, and with only the kept writes.
 //!
-//! A kept write names the siblings that it has replaced, but these may be removed ones. So in the second replay, it
-//! replaces all that it had seen, except what it has left in the record.
+//! The writes of a kept request depend on the values that it has found, and these may be removed ones. So once a request has
+//! seen a write that is not kept, the second replay carries out its intent ([`tombolo_core::intent`]) instead.
 //!
 //! Invariant: an element that only kept writes have changed is never repaired.
 
@@ -12,21 +12,28 @@ mod siblings;
 mod timeline;
 mod touches;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound::{Excluded, Included, Unbounded},
+};
 
 use bytes::Bytes;
 use tombolo_core::{
     Content, Dot, HybridTime, Record, Rule, VersionVector,
-    document::{OBJECT, is_root},
     element::{self, Element, Kind, Part},
+    intent::{Intent, IntentKind},
     lock::{Term, is_lock_key},
     record::{Delta, Sibling},
     stamp::Purpose,
 };
 
 pub use self::repair::Repair;
-use self::{counter::Counter, document::Roots, siblings::Siblings, touches::Touches};
+use self::{counter::Counter, document::KeptDocument, timeline::Timeline, touches::Touches};
 use super::selection::Event;
+
+const LACKS_INTENT: &str = "the log does not say what a later write has asked for";
+const EMPTY_CONTEXT: &str =
+    "a later write may have meant to replace a value that a selected write had removed";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Class {
@@ -51,24 +58,19 @@ pub(super) struct Replay {
     has_erased_causes: bool,
     /// The records as they are.
     actual: BTreeMap<Bytes, Record>,
-    /// The keys of those with a value. Except in a document, removed values do not count.
-    live: BTreeSet<Bytes>,
-    /// The siblings that the kept writes leave of each record, except for counters.
+    /// The siblings that the kept writes leave of each record, except for counters and documents.
     kept: BTreeMap<Bytes, Vec<Sibling>>,
     /// By their paths.
     counters: BTreeMap<Vec<Bytes>, Counter>,
-    siblings: Siblings,
+    document: KeptDocument,
     touches: Touches,
-    actual_roots: Roots,
-    kept_roots: Roots,
+    /// All writes before the present event, and the kept ones among them.
+    all_writes: VersionVector,
+    kept_writes: VersionVector,
+    /// Under `lww` and `siblings`, what the writes had seen that are not kept, or that follow such a write.
+    causes: Timeline<()>,
     /// The records that other writes have changed.
     touched: BTreeSet<Bytes>,
-    /// The values that undos have written.
-    copies: BTreeSet<Dot>,
-    /// The values that removed writes have written.
-    removed_values: BTreeSet<Dot>,
-    /// The marks that other writes have left for removed fields of a document.
-    other_removals: BTreeSet<Dot>,
     /// The deadlines of all writes, in milliseconds, and whether a policy has given each to a write of an undo.
     deadlines: BTreeMap<u64, bool>,
     /// The first removed write of each actor.
@@ -100,6 +102,34 @@ const fn deadline_in(content: &Content) -> Option<HybridTime> {
     }
 }
 
+/// What the origin of a write had, including the earlier writes of its change.
+fn seen_before(event: &Event, write: Dot) -> VersionVector {
+    let mut seen = event.seen.clone();
+    seen.advance(write.actor, write.seq - 1);
+    seen
+}
+
+/// Whether a write has replaced a sibling in the actual record.
+fn names(write: &Delta, held: &Sibling) -> bool {
+    write.supersedes.contains(&held.dot) || write.evicted.dots.contains(&held.dot)
+}
+
+/// Removes the values that a write with this context replaces. A context that covers a value covers its duplicates, too.
+fn remove_covered(
+    values: &mut Vec<Sibling>,
+    event: &Event,
+    write: &Delta,
+    context: Option<&VersionVector>,
+) {
+    let is_seen = |held: &Sibling| has_seen(event, write, held.dot);
+    let is_covered = |held: &mut Sibling| {
+        is_seen(held) && context.is_none_or(|context| context.covers(held.dot))
+    };
+    let covered = Vec::from_iter(values.extract_if(.., is_covered));
+    values
+        .retain(|held| !(is_seen(held) && covered.iter().any(|other| other.is_duplicate_of(held))));
+}
+
 fn add_if_first(firsts: &mut Vec<Dot>, dot: Dot) {
     if firsts.iter().all(|known| known.actor != dot.actor) {
         firsts.push(dot);
@@ -116,17 +146,14 @@ impl Replay {
             erased_writes: Vec::new(),
             has_erased_causes: false,
             actual: BTreeMap::new(),
-            live: BTreeSet::new(),
             kept: BTreeMap::new(),
             counters: BTreeMap::new(),
-            siblings: Siblings::default(),
+            document: KeptDocument::default(),
             touches: Touches::default(),
-            actual_roots: Roots::default(),
-            kept_roots: Roots::default(),
+            all_writes: VersionVector::new(),
+            kept_writes: VersionVector::new(),
+            causes: Timeline::default(),
             touched: BTreeSet::new(),
-            copies: BTreeSet::new(),
-            removed_values: BTreeSet::new(),
-            other_removals: BTreeSet::new(),
             deadlines: BTreeMap::new(),
             removed: Vec::new(),
             others: Vec::new(),
@@ -169,7 +196,7 @@ impl Replay {
                 .values_mut()
                 .for_each(|kept| kept.retain(|held| !event.seen.covers(held.dot)));
             self.counters.clear();
-            self.kept_roots.forget(&event.seen);
+            self.document.forget(event);
             self.has_erased_causes = true;
         }
     }
@@ -181,14 +208,10 @@ impl Replay {
     /// Adds a record of the backup.
     pub(super) fn begin_with(&mut self, key: Bytes, record: Record) {
         let is_erased = self.is_erased(record.latest_time().physical_ms());
-        if self.rule == Rule::Json && is_root(&key) {
-            self.actual_roots.begin_with(&record);
-            if !is_erased {
-                self.kept_roots.begin_with(&record);
-            }
-        }
+        self.all_writes.join(record.context());
+        self.kept_writes.join(record.context());
         for held in record.siblings() {
-            self.note_deadline(held, Class::Kept);
+            self.note_deadline(deadline_in(&held.content), Class::Kept);
             match is_erased {
                 true if held.content.is_present() => {
                     self.erased_writes.push((key.clone(), held.dot, true))
@@ -199,6 +222,9 @@ impl Replay {
         }
         match self.element(&key) {
             _ if is_erased => {}
+            Some(element) if self.rule == Rule::Json => {
+                self.document.begin_with(element.path, &record)
+            }
             Some(element @ Element { part: Part::Share(_), .. }) => {
                 self.counters
                     .entry(element.path.clone())
@@ -207,12 +233,11 @@ impl Replay {
             }
             _ => _ = self.kept.insert(key.clone(), record.siblings().to_vec()),
         }
-        self.live.extend((!record.is_dead()).then(|| key.clone()));
         self.actual.insert(key, record);
     }
 
-    /// Adds the next event in causal order. `is_selected`: by any plan, even a cancelled one.
-    pub(super) fn add(&mut self, event: &Event, class: Class, is_selected: bool) {
+    /// Adds the next event in causal order.
+    pub(super) fn add(&mut self, event: &Event, class: Class) {
         if self.left.is_some() {
             return;
         }
@@ -230,18 +255,26 @@ impl Replay {
         for write in event.writes.iter().map(|write| &write.0) {
             let added = self.apply(event, write, class);
             if !is_erased {
-                let replayed = self.replay(event, write, added, class, is_selected);
+                let replayed = self.replay(event, write, added, class);
                 replayed.unwrap_or_else(|reason| self.leave(reason));
             } else if write.sibling.content.is_present() {
                 let is_kept = class == Class::Kept;
                 self.erased_writes.push((write.key.clone(), write.sibling.dot, is_kept));
             }
         }
-        if is_erased {
-            return;
+        if !is_erased {
+            self.complete(event, class, is_addition);
         }
+        event.writes.iter().for_each(|write| self.all_writes.add(write.0.sibling.dot));
+    }
+
+    /// What follows the single writes of an event that is not erased.
+    fn complete(&mut self, event: &Event, class: Class, is_addition: bool) {
         if self.rule == Rule::Json {
-            self.add_edit(event, class);
+            self.add_edits(event, class).unwrap_or_else(|reason| self.leave(reason));
+        }
+        if !self.rule.is_typed() && (class != Class::Kept || self.has_seen_other(event)) {
+            self.causes.add(event.dot(), &event.seen, ());
         }
         match class {
             Class::Removed => {
@@ -249,31 +282,23 @@ impl Replay {
                 add_if_first(&mut self.others, event.dot());
             }
             Class::Undo => add_if_first(&mut self.others, event.dot()),
-            Class::Kept if event.purpose == Purpose::Upkeep => {}
-            Class::Kept if !is_addition && self.has_seen_removed(event) => {
-                self.is_rewritten = true;
-                self.check_emptied(event);
+            Class::Kept => {
+                self.kept_writes.add(event.dot());
+                self.is_rewritten |= event.purpose != Purpose::Upkeep
+                    && !is_addition
+                    && self.has_seen_removed(event);
             }
-            Class::Kept | Class::Expiry => {}
+            Class::Expiry => {}
         }
     }
 
     /// Applies a write to its actual record, and returns what it adds to a counter.
     fn apply(&mut self, event: &Event, write: &Delta, class: Class) -> i128 {
-        self.note_deadline(&write.sibling, class);
-        if class == Class::Removed && matches!(self.rule, Rule::Set | Rule::Map | Rule::Counter) {
-            self.removed_values.insert(write.sibling.dot);
-        }
+        self.note_deadline(deadline_in(&write.sibling.content), class);
+        self.note_deadline(event.intent_of(write).and_then(|intent| intent.deadline), class);
         let record = self.actual.entry(write.key.clone()).or_default();
         let added = counter::amount(record, write);
         record.apply(write, &event.seen, self.rule);
-        let counts =
-            |held: &Sibling| held.content.is_present() && !self.removed_values.contains(&held.dot);
-        if record.siblings().iter().any(counts) {
-            self.live.insert(write.key.clone());
-        } else {
-            self.live.remove(&write.key);
-        }
         added
     }
 
@@ -284,39 +309,77 @@ impl Replay {
         write: &Delta,
         added: i128,
         class: Class,
-        is_selected: bool,
     ) -> Result<(), &'static str> {
         let element = self.element(&write.key);
         if class != Class::Kept {
             self.note_change(write, element.as_ref(), class);
         }
+        // An edit is replayed whole.
+        if self.rule == Rule::Json {
+            return Ok(());
+        }
+        let has_seen_other = self.has_seen_other(event);
+        if let Some(element) = &element
+            && class == Class::Kept
+            && has_seen_other
+            && event.purpose != Purpose::Upkeep
+        {
+            match (event.intent_of(write), &write.sibling.content) {
+                (Some(intent @ Intent { kind: IntentKind::Clear(depth), .. }), _) => {
+                    return self.clear(
+                        event,
+                        write,
+                        intent,
+                        element.path.get(..*depth).unwrap_or_default(),
+                    );
+                }
+                // These depend on their contexts.
+                (
+                    None,
+                    Content::Tombstone
+                    | Content::CounterTombstone { .. }
+                    | Content::Value { expire: Some(_), .. },
+                ) => return Err(LACKS_INTENT),
+                _ => {}
+            }
+        }
         if let Some(Element { path, part: Part::Share(owner), .. }) = element {
-            let has_seen_other = self.has_seen_other(event);
             let counter = self.counters.entry(path).or_default();
-            return counter.add(event, (owner, &write.sibling), added, class, has_seen_other);
+            return counter.add(event, (owner, write), added, class, has_seen_other);
         }
         match self.rule {
-            Rule::Siblings => {
-                let kept = self.kept.entry(write.key.clone()).or_default();
-                let is_same = |held: &Sibling| held.content.data() == write.sibling.content.data();
-                if class == Class::Kept && self.touches.repeats(write) && !kept.iter().any(is_same)
-                {
-                    return Err("a later put or touch has repeated a selected value");
-                }
-                self.siblings.add(kept, event, write, (class, is_selected))?;
-            }
-            // An edit is judged whole.
-            Rule::Json => {}
             _ if class != Class::Kept => {}
+            Rule::Siblings => self.keep_sibling(event, write)?,
             Rule::Lww => {
+                let context =
+                    self.context_of(event, write).filter(|_| event.purpose != Purpose::Upkeep);
                 let kept = self.kept.get(&write.key).map_or(&[][..], Vec::as_slice);
-                if let Some(sibling) = self.touches.adapt(event, write, kept)? {
-                    self.keep(event, write, sibling);
+                if let Some(sibling) = self.touches.adapt(event, write, context.as_ref(), kept)? {
+                    self.keep(event, write, None, sibling);
                 }
             }
-            _ => self.keep(event, write, write.sibling.clone()),
+            _ => {
+                let mut context = self.context_of(event, write);
+                // An element has one value of each region.
+                if let Some(context) =
+                    context.as_mut().filter(|_| write.sibling.content.is_present())
+                {
+                    context.add(write.sibling.dot);
+                }
+                self.keep(event, write, context.as_ref(), write.sibling.clone());
+            }
         }
         Ok(())
+    }
+
+    /// What the client of a write had provably read; `None` if the write replaces everything. A record forgets its
+    /// context when its tombstone is collected, so this adds what the covered writes had seen.
+    fn context_of(&self, event: &Event, write: &Delta) -> Option<VersionVector> {
+        let context = match event.intent_of(write) {
+            Some(intent) => intent.context.clone()?,
+            None => VersionVector::new(),
+        };
+        Some(self.causes.with_causes(context))
     }
 
     fn has_seen_removed(&self, event: &Event) -> bool {
@@ -327,9 +390,9 @@ impl Replay {
         self.others.iter().any(|&dot| event.seen.covers(dot))
     }
 
-    /// An undo writes only the deadlines of earlier writes, so a new one comes from a policy.
-    fn note_deadline(&mut self, write: &Sibling, class: Class) {
-        if let Some(deadline) = deadline_in(&write.content) {
+    /// An undo writes only the deadlines of earlier requests, so a new one comes from a policy.
+    fn note_deadline(&mut self, deadline: Option<HybridTime>, class: Class) {
+        if let Some(deadline) = deadline {
             self.deadlines.entry(deadline.physical_ms()).or_insert(class == Class::Undo);
         }
     }
@@ -345,15 +408,14 @@ impl Replay {
     /// Notes a write that is not kept.
     fn note_change(&mut self, write: &Delta, element: Option<&Element>, class: Class) {
         self.touched.insert(write.key.clone());
-        self.copies.extend((class == Class::Undo).then_some(write.sibling.dot));
-        if write.sibling.content == Content::Removed {
-            self.other_removals.insert(write.sibling.dot);
-        }
-        if !self.rule.is_typed() {
+        if self.rule == Rule::Lww {
             self.touches.note(&write.sibling);
         }
         if class != Class::Removed {
             return;
+        }
+        if self.rule == Rule::Json {
+            self.document.note_removed(&write.sibling);
         }
         if element.is_some_and(|element| matches!(element.part.kind(), Kind::Max | Kind::Min)) {
             self.left =
@@ -368,118 +430,47 @@ impl Replay {
         }
     }
 
-    /// Adds `sibling` for a kept write, in place of what the write has seen.
-    fn keep(&mut self, event: &Event, write: &Delta, sibling: Sibling) {
-        let element = self.element(&write.key);
-        let element = element.as_ref();
-        // In a document, anything but an object replaces the fields below it. In a map, only a deletion has no value.
-        let is_whole = match self.rule {
-            Rule::Json => sibling.content.data().is_none_or(|data| *data != OBJECT),
-            Rule::Map | Rule::Counter => {
-                sibling.content == Content::Tombstone
-                    && write.supersedes.is_empty()
-                    && write.evicted.dots.is_empty()
-                    && element.is_some_and(|it| {
-                        it.part
-                            == Part::Whole(if self.rule == Rule::Map {
-                                Kind::Register
-                            } else {
-                                Kind::Flag
-                            })
-                    })
-            }
-            _ => false,
-        };
-        let below = element
-            .filter(|_| is_whole)
-            .map(|element| Bytes::from(element::prefix(&self.key, &element.path)));
-        let (actual, copies) = (&self.actual, &self.copies);
-        let mut emptied = Vec::new();
-        let start = below.as_ref().unwrap_or(&write.key);
-        for (key, values) in self
-            .kept
-            .range_mut(start.clone()..)
-            .take_while(|(key, _)| *key == start || (is_whole && key.starts_with(start)))
-        {
-            let left = actual.get(key).map_or(&[][..], Record::siblings);
-            let is_left = |held: &Sibling| {
-                left.iter().any(|other| {
-                    other.dot == held.dot
-                        || (copies.contains(&other.dot)
-                            && event.seen.covers(other.dot)
-                            && other.content.data() == held.content.data())
-                })
-            };
-            values.retain(|held| !has_seen(event, write, held.dot) || is_left(held));
-            emptied.extend(values.is_empty().then(|| key.clone()));
-        }
-        for key in emptied {
-            self.kept.remove(&key);
-        }
-        if let Some(Element { path, .. }) = element.filter(|_| is_whole) {
-            let below = self.counters.iter_mut().filter(|(other, _)| other.starts_with(path));
-            below.for_each(|(_, counter)| counter.delete_hidden(event, write.sibling.dot));
-        }
+    /// Adds `sibling` for a kept write, in place of what the write replaces with this context.
+    fn keep(
+        &mut self,
+        event: &Event,
+        write: &Delta,
+        context: Option<&VersionVector>,
+        sibling: Sibling,
+    ) {
+        let values = self.kept.entry(write.key.clone()).or_default();
+        remove_covered(values, event, write, context);
+        values.retain(|held| !names(write, held));
         // Other deletions leave nothing in a record.
-        if self.rule == Rule::Lww
-            || sibling.content.is_present()
-            || sibling.content == Content::Removed
-        {
-            self.kept.entry(write.key.clone()).or_default().push(sibling);
+        if self.rule == Rule::Lww || sibling.content.is_present() {
+            values.push(sibling);
+        }
+        if values.is_empty() {
+            self.kept.remove(&write.key);
         }
     }
 
-    /// A write that leaves only removed values in a set, a map or a counter may have meant to delete all of it. Then what a
-    /// removed write had deleted, or had kept the write's context from deleting, must not return, but the change does not tell.
-    fn check_emptied(&mut self, event: &Event) {
-        if !matches!(self.rule, Rule::Set | Rule::Map | Rule::Counter) {
-            return;
+    /// For a write in the kept deletion of all elements under a path. The first write carries out the deletion.
+    fn clear(
+        &mut self,
+        event: &Event,
+        write: &Delta,
+        intent: &Intent,
+        path: &[Bytes],
+    ) -> Result<(), &'static str> {
+        if write.sibling.dot.seq != intent.first_seq {
+            return Ok(());
         }
-        let deleted = event.writes.iter().map(|write| &write.0).filter(|write| {
-            matches!(write.sibling.content, Content::Tombstone | Content::CounterTombstone { .. })
+        let context = intent.context.as_ref();
+        let prefix = Bytes::from(element::prefix(&self.key, path));
+        let end = element::prefix_end(&prefix).map_or(Unbounded, |end| Excluded(Bytes::from(end)));
+        let emptied = self.kept.extract_if((Included(prefix), end), |_, values| {
+            remove_covered(values, event, write, context);
+            values.is_empty()
         });
-        let mut after = event.seen.clone();
-        event.writes.iter().for_each(|write| after.add(write.0.sibling.dot));
-        let mut paths = BTreeSet::new();
-        for (write, Element { path, part, .. }) in
-            deleted.filter_map(|write| Some((write, self.element(&write.key)?)))
-        {
-            // The removal of one absent element.
-            if write.supersedes.is_empty()
-                && matches!(part, Part::Member(member) if !member.is_empty())
-            {
-                continue;
-            }
-            paths.extend((0..=path.len()).map(|depth| path[..depth].to_vec()));
-        }
-        for path in paths {
-            let prefix = Bytes::from(element::prefix(&self.key, &path));
-            let is_seen = |held: &Sibling| {
-                held.content.is_present()
-                    && !held.content.has_expired(event.made)
-                    && event.seen.covers(held.dot)
-            };
-            let mut values =
-                self.kept.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix));
-            let mut live =
-                self.live.range(prefix.clone()..).take_while(|key| key.starts_with(&prefix));
-            let is_empty = !live.any(|key| {
-                let record = &self.actual[key];
-                record.siblings().iter().any(|held| {
-                    held.content.is_present()
-                        && record.expiry_of(held).is_none_or(|deadline| event.made < deadline)
-                        && event.seen.covers(held.dot)
-                        && !self.removed_values.contains(&held.dot)
-                })
-            });
-            let mut counters = self.counters.iter().filter(|(other, _)| other.starts_with(&path));
-            if is_empty
-                && (values.any(|(_, held)| held.iter().any(is_seen))
-                    || counters.any(|(_, counter)| counter.has_any(&after, event.made)))
-            {
-                self.left = Some("a later write has emptied the value");
-            }
-        }
+        emptied.for_each(drop);
+        let mut below = self.counters.iter_mut().filter(|(other, _)| other.starts_with(path));
+        below.try_for_each(|(_, counter)| counter.clear(event, write.sibling.dot, context))
     }
 
     /// The record that the kept writes make.

@@ -7,7 +7,9 @@ use tombolo_core::{
     Change, Dot, HybridTime, Record, ShardId, VersionVector,
     codec::{fields, variants},
     element::user_key,
+    intent::{Intent, IntentKind},
     merkle::position_of,
+    record::Delta,
     repair::RecordDiff,
     stamp::Purpose,
 };
@@ -42,14 +44,36 @@ pub(super) struct Event {
     pub(super) is_in_backup: bool,
     /// At least one.
     pub(super) writes: Vec<Single>,
+    /// Those of its writes, if the change has recorded them.
+    intents: Option<Vec<Intent>>,
 }
 
-fields!(Event { seen, made, not_before, purpose, plans, commit, is_in_backup, writes });
+fields!(Event { seen, made, not_before, purpose, plans, commit, is_in_backup, writes, intents });
 
 impl Event {
     pub(super) fn dot(&self) -> Dot {
         self.writes[0].0.sibling.dot
     }
+
+    /// `None` if the change does not say what its request has asked for.
+    pub(super) fn intent_of(&self, write: &Delta) -> Option<&Intent> {
+        static PLAIN: Intent = Intent {
+            first_seq: 0,
+            count: 0,
+            context: None,
+            deadline: None,
+            kind: IntentKind::Plain,
+        };
+        Some(Intent::find(self.intents.as_ref()?, write.sibling.dot.seq).unwrap_or(&PLAIN))
+    }
+}
+
+fn intents_of(change: &Change, writes: &[&Delta]) -> Option<Vec<Intent>> {
+    let all = change.stamp.as_ref()?.intents.as_ref()?;
+    let mut found =
+        Vec::from_iter(writes.iter().filter_map(|write| Intent::find(all, write.sibling.dot.seq)));
+    found.dedup_by_key(|intent| intent.first_seq);
+    Some(found.into_iter().cloned().collect())
 }
 
 /// The history of a key begins with its records in the backup.
@@ -148,6 +172,7 @@ impl Selection {
                 let (change, (plans, commit)) =
                     (&entry.change, judge(&selection.commits, &entry, &key));
                 let is_in_backup = data.base.has(data.namespace, &key, writes[0].sibling.dot);
+                let intents = intents_of(change, &writes);
                 let writes = writes.into_iter().cloned().map(Single).collect();
                 let (seen, made, purpose) =
                     (change.depends_on.clone(), change.made(), purpose_of(change));
@@ -163,6 +188,7 @@ impl Selection {
                         commit,
                         is_in_backup,
                         writes,
+                        intents,
                     }),
                 )?;
             }

@@ -9,6 +9,7 @@ use tombolo_core::{
     command::{Operation, Write},
     document::{Document, Edit, Nodes},
     element::{Element, user_key},
+    record::Reversal,
     stamp::Purpose,
     typed::{Action, Assembly, Mutation},
 };
@@ -19,7 +20,7 @@ use super::{history::Data, *};
 use crate::{
     base::Base,
     spool::Spool,
-    testing::{NS, START_MS, World, account, map},
+    testing::{NS, START_MS, World, account, map, sized},
 };
 
 const KEYS: [&str; 2] = ["a", "d"];
@@ -276,7 +277,8 @@ fn change(
 fn an_undo_and_its_cancellation_keep_the_sum_of_accounts() {
     const ACCOUNTS: usize = 10;
     let (mut written, mut left) = (0, 0);
-    for seed in 0..400 {
+    let seeds = sized(8, 400);
+    for seed in 0..seeds {
         let (mut world, random) = (World::new(Rule::Lww), &mut StdRng::seed_from_u64(seed));
         for _ in 0..8 {
             world.now += 1000;
@@ -317,7 +319,7 @@ fn an_undo_and_its_cancellation_keep_the_sum_of_accounts() {
             );
         }
     }
-    assert!(written > 1000 && left > 1000, "{written} {left}");
+    assert!(written.min(left) as u64 > seeds * 5 / 2, "{written} {left}");
 }
 
 /// What [`undone`] returns for a key that is listed.
@@ -368,12 +370,15 @@ fn values_keep_their_own_deadlines() {
 }
 
 #[test]
-fn good_additions_outlive_a_bad_time_to_live_or_are_listed() {
+fn good_additions_keep_their_own_time_to_live_instead_of_a_bad_one() {
     let add = |user, amount, ttl_ms| (user, Action::Add(amount), ttl_ms);
     let later = vec![add("bad", 1000, Some(5000)), add("app", 1, None)];
     let all = [vec![add("app", 10, None)], later.clone()].concat();
     assert_eq!(undone(Rule::Counter, all), "[Counter(11)]");
-    assert_eq!(undone(Rule::Counter, later), LEFT, "it may have had a time to live");
+    assert_eq!(undone(Rule::Counter, later), "[Counter(1)]");
+    let expiring =
+        vec![add("app", 10, None), add("bad", 1000, Some(500_000)), add("app", 1, Some(5000))];
+    assert_eq!(undone(Rule::Counter, expiring), "[]", "the bad deadline has hidden its own");
 }
 
 #[test]
@@ -402,9 +407,81 @@ fn a_deletion_with_a_context_that_finds_no_value_keeps_the_key_deleted() {
         world.now += 1000;
         assert!(send(&mut world, 0, &request("app", Action::Clear), read_context));
 
-        assert!(finish(&mut world, &plans(&[("bad", true)]), 1).is_empty());
+        // An empty context may also be older than the value.
+        let is_in_doubt = is_collected && !is_read_early;
+        assert_eq!(finish(&mut world, &plans(&[("bad", true)]), 1).len(), usize::from(is_in_doubt));
         assert_eq!(read(&world, 0, "a"), "{}", "{is_read_early}, {is_collected}");
     }
+}
+
+#[test]
+fn a_deletion_with_a_context_deletes_exactly_what_its_client_has_read() {
+    let cases = [
+        (Rule::Lww, Action::Clear, None),
+        (Rule::Siblings, Action::Clear, None),
+        (Rule::Lww, Action::Assign("bad".into()), Some(1)),
+    ];
+    for ((rule, bad, ttl_ms), is_outdated) in
+        cases.iter().flat_map(|case| [(case, false), (case, true)])
+    {
+        let mut world = World::new(*rule);
+        let request = |user, action| Request { user, key: "a", path: &[], action, ttl_ms: None };
+        send(&mut world, 0, &request("app", Action::Assign("read".into())), None);
+        let read_context = context(&world, 0, b"a");
+        if is_outdated {
+            send(&mut world, 0, &request("app", Action::Assign("unread".into())), None);
+        }
+        send(&mut world, 0, &Request { ttl_ms: *ttl_ms, ..request("bad", bad.clone()) }, None);
+        world.now += 1000;
+        assert!(send(&mut world, 0, &request("app", Action::Clear), read_context));
+
+        assert!(finish(&mut world, &plans(&[("bad", true)]), 1).is_empty());
+        let expected = if is_outdated { r#"{b"unread"}"# } else { "{}" };
+        assert_eq!(read(&world, 1, "a"), expected, "{rule:?}, {bad:?}");
+    }
+}
+
+#[test]
+fn the_reversal_of_a_repeated_addition_shares_the_fate_of_that_addition() {
+    // The bad addition is the third write, and its change begins with the second. A reversal can also name just the start.
+    for (added_seq, expected) in [(3, Some("11")), (2, Some("11")), (1, None)] {
+        let mut world = World::new(Rule::Counter);
+        let add = |world: &World, user, amount| {
+            change(world, user, "a", (&[], Action::Add(amount)), None)
+        };
+        world.write(0, &add(&world, "app", 11));
+        let mut bad = add(&world, "bad", 1000);
+        bad.mutations.insert(0, Mutation { action: Action::Clear, ..bad.mutations[0].clone() });
+        bad.mutations[0].context = Some(VersionVector::new());
+        world.write(0, &bad);
+        world.write(0, &add(&world, "bad", 5));
+        world.write(0, &add(&world, "app", -1000));
+        let (.., last) = world.logs[0].last_mut().unwrap();
+        last.stamp.as_mut().unwrap().purpose = Purpose::Upkeep;
+        let Content::Count { reversals, .. } = &mut last.deltas[0].sibling.content else {
+            panic!()
+        };
+        reversals.push(Reversal { added_seq, seq: last.first_seq, amount: 1000 });
+
+        let mut analysis = analyse(&world, &plans(&[("bad", true)]), 1, None);
+        let future =
+            analysis.groups().unwrap().flat_map(Result::unwrap).find_map(|repair| repair.future);
+        assert_eq!(future, expected.map(Bytes::from), "{added_seq}");
+        assert_eq!(analysis.findings.left.len(), usize::from(expected.is_none()));
+    }
+}
+
+#[test]
+fn a_document_with_many_later_patches_is_repaired() {
+    let patch = |user, text: String| (user, edit(Edit::patch(document(text.as_bytes()))), None);
+    let mut writes = vec![patch("app", r#"{"f":1}"#.into()), patch("bad", r#"{"f":null}"#.into())];
+    // Enough to merge the versions of its nodes.
+    writes.extend((1..=150).map(|number| patch("app", format!(r#"{{"g":{number}}}"#))));
+    assert_eq!(undone(Rule::Json, writes.clone()), r#"{"f":1,"g":150}"#);
+
+    writes.truncate(2);
+    writes.push(patch("app", r#"{"f":null,"g":1}"#.into()));
+    assert_eq!(undone(Rule::Json, writes), LEFT, "its writes do not show which field it removes");
 }
 
 #[test]
@@ -413,7 +490,7 @@ fn a_document_stays_what_a_good_put_has_made_it() {
     let old = put("app", r#"{"f":1,"g":1}"#);
     for (bad, later, expected) in [
         (r#"{"f":2,"g":1}"#, r#"{"f":2,"g":3}"#, LEFT),
-        (r#"{"f":1}"#, r#"{"f":3}"#, LEFT),
+        (r#"{"f":1}"#, r#"{"f":3}"#, r#"{"f":3}"#),
         (r#"{"f":2,"g":1}"#, r#"{"f":3,"g":1}"#, r#"{"f":3,"g":1}"#),
     ] {
         let writes = vec![old.clone(), put("bad", bad), put("app", later)];

@@ -13,12 +13,15 @@ use std::{
 use tombolo_core::{
     Actor, Content, Dot, HybridTime, Record, VersionVector,
     element::Element,
-    record::{Delta, Sibling},
+    record::{Delta, Reversal},
     stamp::Purpose,
     typed::{Assembly, Value},
 };
 
-use super::{Class, Event, deadline_in, timeline::Timeline};
+use super::{Class, Event, LACKS_INTENT, deadline_in, seen_before, timeline::Timeline};
+
+const DELETED_IN_BACKUP: &str =
+    "a deletion that was on its way during the backup has deleted a part of it";
 
 #[derive(Default)]
 struct KeptCount {
@@ -40,14 +43,15 @@ struct KeptShare {
     counts: BTreeMap<u64, KeptCount>,
     /// Up to which addition kept deletions have deleted it.
     deleted: Timeline<u64>,
-    /// The same for other deletions. Later deletions find no share to name.
-    hidden: Timeline<u64>,
+    /// The additions that are not kept.
+    others: BTreeSet<u64>,
+    /// The last addition that any deletion has deleted.
+    last_deleted: u64,
 }
 
 #[derive(Default)]
 pub(super) struct Counter {
     shares: BTreeMap<Actor, KeptShare>,
-    removed: BTreeSet<Dot>,
     /// All its writes so far, and their deadlines in milliseconds.
     writes: VersionVector,
     deadlines: BTreeSet<u64>,
@@ -89,13 +93,6 @@ fn upto(deletions: &Timeline<u64>, seen: &VersionVector) -> u64 {
     deletions.seen_by(seen).into_iter().max().unwrap_or(0)
 }
 
-/// What the origin of a write had, including the earlier writes of its change.
-fn seen_before(event: &Event, write: Dot) -> VersionVector {
-    let mut seen = event.seen.clone();
-    seen.advance(write.actor, write.seq - 1);
-    seen
-}
-
 impl KeptShare {
     /// The first addition and the deadline of the count that a region has at a time, if it has `seen` these writes.
     fn count(
@@ -125,6 +122,27 @@ impl KeptShare {
         *self.additions.entry(seq).or_default() += amount;
     }
 
+    /// The reversal of a duplicate shares the fate of that addition, which belongs to the actual count that begins at `since`.
+    fn reverse(
+        &mut self,
+        reversal: &Reversal,
+        since: u64,
+        has_seen_other: bool,
+    ) -> Result<(), &'static str> {
+        // It names the beginning of the addition's change, or only the last deletion before it.
+        let first = reversal.added_seq.max(since);
+        let kept = self.additions.range(first..).map(|(&seq, _)| seq).take(2);
+        let candidates =
+            BTreeSet::from_iter(kept.chain(self.others.range(first..).copied().take(2)));
+        if has_seen_other && reversal.added_seq <= self.last_deleted + 1 && candidates.len() > 1 {
+            return Err("the region has reverted a repeated addition, which may be a selected one");
+        }
+        if let Some(amount) = candidates.first().and_then(|seq| self.additions.get_mut(seq)) {
+            *amount -= i128::from(reversal.amount);
+        }
+        Ok(())
+    }
+
     fn delete(&mut self, dot: Dot, seen: &VersionVector, last: u64) {
         if upto(&self.deleted, seen) < last {
             self.deleted.add(dot, seen, last);
@@ -146,6 +164,8 @@ impl Counter {
             share.add(count.since, 0, true, deadline);
             share.add(held.dot.seq, amount, false, deadline);
             share.summed = count.since..held.dot.seq;
+            // The record does not keep all of its deletions.
+            share.last_deleted = held.dot.seq;
             self.writes.add(held.dot);
             self.deadlines.extend(deadline.map(HybridTime::physical_ms));
         }
@@ -156,50 +176,47 @@ impl Counter {
     pub(super) fn add(
         &mut self,
         event: &Event,
-        (owner, write): (Actor, &Sibling),
+        (owner, delta): (Actor, &Delta),
         mut amount: i128,
         class: Class,
         has_seen_other: bool,
     ) -> Result<(), &'static str> {
+        let write = &delta.sibling;
         let seen = seen_before(event, write.dot);
         self.writes.add(write.dot);
         let share = self.shares.entry(owner).or_default();
+        if let Content::CounterTombstone { upto, .. } = write.content {
+            share.last_deleted = share.last_deleted.max(upto);
+        }
         match (&write.content, class) {
             (Content::Count { count, reversals, expire }, Class::Kept) => {
                 let is_upkeep = event.purpose == Purpose::Upkeep;
-                // The reversal of a duplicate shares the fate of that addition.
-                for reversal in reversals.iter().filter(|own| is_upkeep && own.seq == write.dot.seq)
-                {
-                    let reversed = i128::from(reversal.amount);
-                    amount += reversed;
-                    if !self.removed.contains(&Dot { actor: owner, seq: reversal.added_seq }) {
-                        *share.additions.entry(reversal.added_seq).or_default() -= reversed;
-                    }
+                let is_new =
+                    |own: &&Reversal| is_upkeep && own.seq == write.dot.seq && own.amount != 0;
+                for reversal in reversals.iter().filter(is_new) {
+                    amount += i128::from(reversal.amount);
+                    share.reverse(reversal, count.since, has_seen_other)?;
                 }
                 if amount != 0 || !is_upkeep {
                     let (is_first, deadline) = match has_seen_other {
-                        true => self.place_addition(owner, &seen, event.made, *expire)?,
+                        true => self.place_addition(event, owner, delta)?,
                         false => (count.since == write.dot.seq, *expire),
                     };
                     let share = self.shares.entry(owner).or_default();
                     share.add(write.dot.seq, amount, is_first, deadline);
                 }
             }
-            (Content::Count { .. }, Class::Removed) => _ = self.removed.insert(write.dot),
+            (Content::Count { .. }, _) => _ = share.others.insert(write.dot.seq),
             (&Content::CounterTombstone { upto, .. }, Class::Kept) => {
                 if share.summed.contains(&upto) {
-                    return Err(
-                        "a deletion that was on its way during the backup has deleted a part of it",
-                    );
+                    return Err(DELETED_IN_BACKUP);
                 }
-                self.delete_hidden(event, write.dot);
-                self.shares.entry(owner).or_default().delete(write.dot, &seen, upto);
+                share.delete(write.dot, &seen, upto);
             }
-            (&Content::CounterTombstone { upto, .. }, _) => {
-                share.hidden.add(write.dot, &seen, upto);
-                if class == Class::Expiry && share.count(owner, &seen, event.made).is_none() {
-                    share.delete(write.dot, &seen, upto);
-                }
+            (&Content::CounterTombstone { upto, .. }, Class::Expiry)
+                if share.count(owner, &seen, event.made).is_none() =>
+            {
+                share.delete(write.dot, &seen, upto);
             }
             (&Content::CounterDeadline { expire, .. }, Class::Kept) => {
                 for (&actor, share) in &mut self.shares {
@@ -215,45 +232,53 @@ impl Counter {
         Ok(())
     }
 
-    /// Whether a kept addition would have begun a count, and the deadline of its count. The addition has `written` one.
+    /// Whether a kept addition would have begun a count, and the deadline of its count.
     fn place_addition(
         &self,
+        event: &Event,
         owner: Actor,
-        seen: &VersionVector,
-        made: HybridTime,
-        written: Option<HybridTime>,
+        write: &Delta,
     ) -> Result<(bool, Option<HybridTime>), &'static str> {
-        let found = BTreeMap::from_iter(
-            self.shares
-                .iter()
-                .filter_map(|(&actor, share)| Some((actor, share.count(actor, seen, made)?.1))),
-        );
+        let seen = seen_before(event, write.sibling.dot);
+        let found =
+            BTreeMap::from_iter(self.shares.iter().filter_map(|(&actor, share)| {
+                Some((actor, share.count(actor, &seen, event.made)?.1))
+            }));
         if let Some(&Some(deadline)) = found.get(&owner) {
             return Ok((false, Some(deadline)));
         }
-        // An addition that finds a deadline does not show its own time to live. If the counter would have existed, the
-        // addition counts as having none.
-        let own = written.filter(|deadline| !self.deadlines.contains(&deadline.physical_ms()));
-        if own != written && found.is_empty() {
-            return Err(
-                "a later addition would have begun the count, and its own time to live is unknown",
-            );
-        }
+        let own = match (event.intent_of(write), write.sibling.content.expire()) {
+            (Some(intent), _) => intent.deadline,
+            // It has found that deadline, which hides its own.
+            (None, Some(written)) if self.deadlines.contains(&written.physical_ms()) => {
+                return Err(LACKS_INTENT);
+            }
+            (None, written) => written,
+        };
         Ok((!found.contains_key(&owner), found.values().flatten().copied().chain(own).min()))
     }
 
-    /// For the write with this dot in a kept deletion of the whole counter.
-    pub(super) fn delete_hidden(&mut self, event: &Event, dot: Dot) {
+    /// For a kept deletion of the whole counter. It keeps each share whose last addition its context does not cover.
+    pub(super) fn clear(
+        &mut self,
+        event: &Event,
+        dot: Dot,
+        context: Option<&VersionVector>,
+    ) -> Result<(), &'static str> {
         let seen = seen_before(event, dot);
         self.writes.add(dot);
-        for share in self.shares.values_mut() {
-            share.delete(dot, &seen, upto(&share.hidden, &seen));
+        for (&owner, share) in &mut self.shares {
+            let known = seen.get(owner);
+            if share.summed.contains(&known) {
+                return Err(DELETED_IN_BACKUP);
+            }
+            if let Some((&last, _)) = share.additions.range(..=known).next_back()
+                && context.is_none_or(|context| last <= context.get(owner))
+            {
+                share.delete(dot, &seen, last);
+            }
         }
-    }
-
-    /// Whether the kept writes make a counter for a region that has `seen` these writes at a time.
-    pub(super) fn has_any(&self, seen: &VersionVector, time: HybridTime) -> bool {
-        self.shares.iter().any(|(&owner, share)| share.count(owner, seen, time).is_some())
+        Ok(())
     }
 
     /// The sum and the deadline of each share that the kept writes make.

@@ -88,7 +88,10 @@ impl Replay {
         }
         match self.rule {
             Rule::Lww | Rule::Siblings => Ok(self.repair_values(now, needs_write)),
-            Rule::Json => Ok(self.repair_document(now, needs_write)),
+            Rule::Json => {
+                self.kept = self.document.records(&self.key)?;
+                Ok(self.repair_document(now, needs_write))
+            }
             _ => self.repair_elements(now, needs_write),
         }
     }

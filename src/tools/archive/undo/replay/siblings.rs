@@ -1,110 +1,77 @@
 //! The rule `siblings`, under which a write replaces only what its client has read.
-//!
-//! A client that has read a removed write has a context that also covers what this write had replaced. Of any other
-//! client, the change does not tell whether it had read a value that a removed write had replaced.
-
-use std::collections::{BTreeMap, BTreeSet};
 
 use tombolo_core::{
-    Dot,
+    intent::IntentKind,
+    ledger::Cause,
     record::{Delta, Sibling},
     stamp::Purpose,
 };
 
-use super::{Class, Event};
+use super::{EMPTY_CONTEXT, Event, LACKS_INTENT, Replay, has_seen, names};
 
-#[derive(Default)]
-pub(super) struct Siblings {
-    /// For each value that is selected or was written by an undo, the values that are replaced with it.
-    stands_for: BTreeMap<Dot, BTreeSet<Dot>>,
-    selected: BTreeSet<Dot>,
-    /// For each kept value, the removed writes that have replaced it, each with the writes of undos since.
-    hidden: BTreeMap<Dot, Vec<(Dot, Vec<Dot>)>>,
-}
-
-impl Siblings {
-    /// Applies a write to the values that the kept writes have left. Fails if the result is unknown.
-    pub(super) fn add(
+impl Replay {
+    /// Applies a kept write. Fails if the result is unknown.
+    pub(super) fn keep_sibling(
         &mut self,
-        kept: &mut Vec<Sibling>,
         event: &Event,
         write: &Delta,
-        (class, is_selected): (Class, bool),
     ) -> Result<(), &'static str> {
-        let (dot, named) = (
-            write.sibling.dot,
-            Vec::from_iter(write.supersedes.iter().chain(&write.evicted.dots).copied()),
-        );
-        self.selected.extend(is_selected.then_some(dot));
-        let mut replaced = self.with_earlier(&named, kept);
-        match class {
-            Class::Expiry => {}
-            Class::Removed => {
-                for &value in &replaced {
-                    let known = self.hidden.entry(value).or_default();
-                    if !known.iter().any(|(by, undos)| by.actor == dot.actor && undos.is_empty()) {
-                        known.push((dot, Vec::new()));
-                    }
-                }
-                self.stands_for.insert(dot, replaced);
-            }
-            Class::Undo => {
-                // An undo writes one value after the other, and a client may read only the first.
-                replaced.retain(|value| self.selected.contains(value));
-                let is_original = |held: &&Sibling| {
-                    held.content.data() == write.sibling.content.data()
-                        && event.seen.covers(held.dot)
-                };
-                replaced.extend(kept.iter().filter(is_original).map(|held| held.dot));
-                self.stands_for.insert(dot, replaced);
-                self.hidden.values_mut().flatten().for_each(|(_, undos)| undos.push(dot));
-            }
-            Class::Kept => {
-                let (same, others): (Vec<_>, Vec<_>) = kept
-                    .iter()
-                    .filter(|held| replaced.contains(&held.dot))
-                    .partition(|held| held.content.data() == write.sibling.content.data());
-                let was_hidden = |held: &&Sibling| {
-                    !named.contains(&held.dot) && !held.content.has_expired(event.made)
-                };
-                if write.sibling.content.expire().is_some()
-                    && !same.is_empty()
-                    && others.iter().any(was_hidden)
-                {
-                    return Err("a later touch would have found several values");
-                }
-                kept.retain(|held| !replaced.contains(&held.dot));
-                self.hidden.retain(|value, _| !replaced.contains(value));
-                kept.extend(write.sibling.content.is_present().then(|| write.sibling.clone()));
-                let is_removed = |value: &Dot| {
-                    self.selected.contains(value) && self.stands_for.contains_key(value)
-                };
-                if event.purpose == Purpose::Upkeep && named.iter().any(is_removed) {
-                    return Err("the region has settled a conflict that had a selected value");
-                }
-                let is_in_doubt = |held: &&Sibling| {
-                    let hidden = self
-                        .hidden
-                        .get(&held.dot)
-                        .filter(|_| !held.content.has_expired(event.made));
-                    hidden.into_iter().flatten().any(|(by, undos)| {
-                        event.seen.covers(*by) && !undos.iter().any(|&undo| event.seen.covers(undo))
-                    })
-                };
-                if kept.iter().any(|held| is_in_doubt(&held)) {
-                    return Err(
-                        "a later write may have meant to replace a value that a selected write had removed",
-                    );
-                }
-            }
+        let has_seen_other = self.has_seen_other(event);
+        if has_seen_other {
+            self.check_sibling(event, write)?;
         }
-        Ok(())
+        let mut context = self.context_of(event, write);
+        let is_empty = context.as_ref().is_some_and(|context| context.is_empty());
+        if let Some(context) = context.as_mut().filter(|_| is_empty) {
+            // Without an intent, the replaced values show what the client has read.
+            write.supersedes.iter().for_each(|&dot| context.add(dot));
+            *context = self.causes.with_causes(context.clone());
+        }
+        self.keep(event, write, context.as_ref(), write.sibling.clone());
+        // The client may have read the key after the tombstone of such a value was collected.
+        let is_hidden = |held: &Sibling| {
+            !held.content.has_expired(event.made)
+                && self.actual[&write.key].siblings().iter().all(|other| other.dot != held.dot)
+        };
+        let is_in_doubt = is_empty
+            && has_seen_other
+            && event.purpose != Purpose::Upkeep
+            && self.seen_values(event, write).iter().any(is_hidden);
+        if is_in_doubt { Err(EMPTY_CONTEXT) } else { Ok(()) }
     }
 
-    /// The kept values among these, and those for which the others stand.
-    fn with_earlier(&self, named: &[Dot], kept: &[Sibling]) -> BTreeSet<Dot> {
-        let all =
-            named.iter().chain(named.iter().filter_map(|dot| self.stands_for.get(dot)).flatten());
-        all.copied().filter(|&dot| kept.iter().any(|held| held.dot == dot)).collect()
+    fn seen_values(&self, event: &Event, write: &Delta) -> Vec<Sibling> {
+        let values = self.kept.get(&write.key).into_iter().flatten();
+        values.filter(|held| has_seen(event, write, held.dot)).cloned().collect()
+    }
+
+    /// Fails if a write, which has seen one that is not kept, depends on all the values that it has found.
+    fn check_sibling(&self, event: &Event, write: &Delta) -> Result<(), &'static str> {
+        let content = &write.sibling.content;
+        let found = self.seen_values(event, write);
+        if event.purpose == Purpose::Upkeep {
+            let is_same = found.len() == write.supersedes.len() + write.evicted.dots.len()
+                && found.iter().all(|held| names(write, held));
+            return match is_same || !content.is_present() {
+                true => Ok(()),
+                false => Err("the region has settled a conflict that a selected write had changed"),
+            };
+        }
+        if write.evicted.cause == Cause::Bound
+            && found.iter().any(|held| write.evicted.dots.contains(&held.dot))
+        {
+            return Err("a later write has dropped a value, because the key had too many");
+        }
+        let Some(intent) = event.intent_of(write) else {
+            return if content.expire().is_some() { Err(LACKS_INTENT) } else { Ok(()) };
+        };
+        let record = self.record_of(&write.key, found);
+        // A concurrent write may have replaced a value that the touch would have found.
+        let finds_same = event.seen.covers_all(&self.kept_writes)
+            && record.live_at(event.made).map(|(_, data)| data).eq(content.data());
+        match intent.kind == IntentKind::Touch && !finds_same {
+            true => Err("a later touch may have found other values without the selected writes"),
+            false => Ok(()),
+        }
     }
 }

@@ -10,21 +10,33 @@ pub(super) struct Timeline<T> {
     values: BTreeMap<Dot, (VersionVector, T)>,
 }
 
-impl<T: Copy> Timeline<T> {
+impl<T> Timeline<T> {
     pub(super) fn add(&mut self, dot: Dot, seen: &VersionVector, value: T) {
         self.values.insert(dot, (seen.clone(), value));
     }
 
-    /// The values that were seen, except those that another of them has replaced.
-    pub(super) fn seen_by(&self, seen: &VersionVector) -> Vec<T> {
-        let latest = Vec::from_iter(seen.iter().filter_map(|(actor, seq)| {
+    /// The last value of each actor that was seen.
+    pub(super) fn latest(&self, seen: &VersionVector) -> Vec<(&Dot, &(VersionVector, T))> {
+        Vec::from_iter(seen.iter().filter_map(|(actor, seq)| {
             self.values.range(Dot { actor, seq: 0 }..=Dot { actor, seq }).next_back()
-        }));
+        }))
+    }
+
+    /// The values that were seen, except those that another of them has replaced.
+    pub(super) fn seen_by(&self, seen: &VersionVector) -> Vec<T>
+    where
+        T: Copy,
+    {
+        let latest = self.latest(seen);
         let is_replaced = |dot: Dot| latest.iter().any(|(_, (seen, _))| seen.covers(dot));
         latest.iter().filter(|(dot, _)| !is_replaced(**dot)).map(|(_, (_, value))| *value).collect()
     }
 
-    pub(super) fn forget(&mut self, seen: &VersionVector) {
-        self.values.retain(|&dot, _| !seen.covers(dot));
+    /// Adds what the origins of the values that were seen had seen themselves.
+    pub(super) fn with_causes(&self, mut seen: VersionVector) -> VersionVector {
+        for (_, (causes, _)) in self.latest(&seen) {
+            seen.join(causes);
+        }
+        seen
     }
 }

@@ -8,11 +8,11 @@ use std::{
 };
 
 use tombolo_core::{
-    Content, Dot, HybridTime,
+    Content, Dot, HybridTime, VersionVector,
     record::{Delta, Sibling},
 };
 
-use super::Event;
+use super::{EMPTY_CONTEXT, Event};
 
 #[derive(Default)]
 pub(super) struct Touches {
@@ -37,22 +37,29 @@ impl Touches {
     }
 
     /// Whether a write gives a deadline to data that it has found in a write which is not kept.
-    pub(super) fn repeats(&self, write: &Delta) -> bool {
+    fn repeats(&self, write: &Delta) -> bool {
         write.sibling.content.expire().is_some()
             && self.replaced_by(write).any(|(_, hash)| hash == self.hash(&write.sibling))
     }
 
     /// What a kept write would have been under `lww`, among the `kept` values; `None` if it would have found nothing to
-    /// touch. Fails if that is unknown.
+    /// touch, or only a value that its `context` does not cover. Fails if that is unknown.
     pub(super) fn adapt(
         &mut self,
         event: &Event,
         write: &Delta,
+        context: Option<&VersionVector>,
         kept: &[Sibling],
     ) -> Result<Option<Sibling>, &'static str> {
         let mut sibling = write.sibling.clone();
+        // That is how a deletion is logged which finds an expired value.
+        let is_expiry = sibling.content.is_expiry();
+        if is_expiry {
+            sibling.content = Content::Tombstone;
+        }
         // The first time follows a deletion whose record was collected.
-        let follows_altered = sibling.time == HybridTime::ZERO.next()
+        let follows_altered = is_expiry
+            || sibling.time == HybridTime::ZERO.next()
             || self.replaced_by(write).any(|(time, _)| time.next() == sibling.time);
         let is_touch = follows_altered && self.repeats(write);
         let is_in_place = is_touch || sibling.time < event.made;
@@ -72,6 +79,15 @@ impl Touches {
         }
         let seen = kept.iter().filter(|held| event.seen.covers(held.dot));
         let found = seen.max_by_key(|held| held.order());
+        if let Some((value, context)) = found.filter(|held| held.content.is_present()).zip(context)
+            && !sibling.content.is_present()
+            && !context.covers(value.dot)
+        {
+            // The client may have read the key after the value's tombstone was collected.
+            let is_in_doubt = context.is_empty() && !value.content.has_expired(event.made);
+            return if is_in_doubt { Err(EMPTY_CONTEXT) } else { Ok(None) };
+        }
+        sibling.epoch = found.map_or(sibling.epoch, |held| held.epoch.max(sibling.epoch));
         sibling.time = found.map_or(HybridTime::ZERO, |held| held.time).next();
         if is_touch {
             let Some(data) = found.and_then(|held| held.content.live_at(event.made)) else {

@@ -9,15 +9,16 @@ use tombolo_core::{
 use super::*;
 use crate::testing::actor;
 
-/// Of all good writes and touches.
-const TTL_MS: u64 = 12_000;
+const TTLS_MS: [u64; 3] = [3300, 12_000, 60_700];
 
 /// What clients do beside plain writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mix {
     Plain,
-    /// Times to live, touches, contexts under all rules, and good puts of documents.
+    /// Times to live, touches, contexts under all rules, and good puts and removals in documents.
     Full,
+    /// The same, with changes that do not say what their requests have asked for.
+    WithoutIntents,
 }
 
 /// A client's request. A touch is [`Action::Touch`] under every rule.
@@ -65,18 +66,20 @@ pub(super) fn send(
     if world.rule == Rule::Lww && request.action == Action::Clear && context.is_some() {
         write.checks.push(Check { key: key.into(), condition: Condition::OnlySeen });
     }
+    let condition = match world.rule {
+        Rule::Json if is_touch => Some(Condition::Present),
+        Rule::Siblings if is_touch => {
+            let records = records(world, region, key.as_bytes());
+            records[0].1.live_at(now).next().map(|(held, _)| Condition::DotEquals(held.dot))
+        }
+        _ => None,
+    };
+    write.checks.extend(condition.map(|condition| Check { key: key.into(), condition }));
     write.operations.iter_mut().for_each(|operation| operation.context.clone_from(&context));
     write.mutations.iter_mut().for_each(|mutation| mutation.context.clone_from(&context));
-    // A deletion with a context is not logged over an expired value.
-    let has_expired = records(world, region, key.as_bytes()).iter().any(|(_, record)| {
-        record
-            .siblings()
-            .iter()
-            .any(|held| held.content.is_expiry() || held.content.has_expired(now))
-    });
     match world.execute(region, shard_of(key), &Command::Write(write)) {
         (Outcome::Write(Ok(WriteOutcome::Written(results))), count) => {
-            count > 0 || !(results[0].conflict || has_expired)
+            count > 0 || !results[0].conflict
         }
         _ => false,
     }
@@ -110,6 +113,16 @@ fn expire(world: &mut World) {
     world.settle();
 }
 
+/// Drops the tombstones of all regions, while no write is on its way.
+fn collect(world: &mut World) {
+    for state in world.states.iter_mut().flatten() {
+        let dead = state.records_in(NS).filter(|(_, record)| record.is_dead());
+        for key in Vec::from_iter(dead.map(|(key, _)| key.clone())) {
+            state.remove_record(NS, &key);
+        }
+    }
+}
+
 /// What a reader sees, with the deadlines.
 fn read_with_deadlines(world: &World, region: usize, key: &str) -> String {
     let records = records(world, region, key.as_bytes());
@@ -131,21 +144,11 @@ fn read_with_deadlines(world: &World, region: usize, key: &str) -> String {
     format!("{} {deadlines}", read(world, region, key))
 }
 
-/// What a client has last read of a key.
-struct LastRead {
-    /// In both worlds.
-    contexts: [Option<VersionVector>; 2],
-    /// The length of its region's log in the first.
-    logged: usize,
-}
-
 struct Twins {
     worlds: [World; 2],
     mix: Mix,
-    /// Whether all good additions have a time to live, or none. An addition that finds a deadline does not show its own.
-    additions_expire: bool,
-    /// By region and key.
-    reads: BTreeMap<(usize, &'static str), LastRead>,
+    /// By region and key, the contexts of the last read in both worlds.
+    reads: BTreeMap<(usize, &'static str), [Option<VersionVector>; 2]>,
     random: StdRng,
     /// For the report of a failure.
     steps: Vec<String>,
@@ -156,7 +159,6 @@ impl Twins {
         Self {
             worlds: [World::new(rule), World::new(rule)],
             mix,
-            additions_expire: mix == Mix::Full && seed.is_multiple_of(3),
             reads: BTreeMap::new(),
             random: StdRng::seed_from_u64(seed),
             steps: Vec::new(),
@@ -170,7 +172,7 @@ impl Twins {
     /// `present` is the document that the client would read.
     fn action(&mut self, is_bad: bool, present: &[u8]) -> (&'static [&'static str], Action) {
         let rule = self.worlds[0].rule;
-        let is_full = self.mix == Mix::Full;
+        let is_full = self.mix != Mix::Plain;
         let random = &mut self.random;
         let number = random.random_range(1..1_000_000_000);
         let member = Bytes::from(*["x", "y", "z"].choose(random).unwrap());
@@ -202,11 +204,11 @@ impl Twins {
             (_, 1..=2) if is_bad || is_full => {
                 (&[], edit(Edit::put(document(format!(r#"{{"{field}":{number}}}"#).as_bytes()))))
             }
-            (_, 8 | 9) if is_bad && number % 2 == 0 => {
+            (_, 8 | 9) if (is_bad || is_full) && number % 2 == 0 => {
                 (&[], patch(format!(r#"{{"{field}":null,"o":null}}"#)))
             }
-            // A patch that also changes something else leaves no trace of removing an absent field.
-            (_, 9) if is_full => (&[], patch(format!(r#"{{"{field}":null}}"#))),
+            (_, 8) if is_full => (&[], patch(format!(r#"{{"o":{{"{field}":null}}}}"#))),
+            (_, 9) if is_full => (&[], patch(format!(r#"{{"{field}":null,"h":{number}}}"#))),
             (_, 3..=6) => (&[], patch(format!(r#"{{"o":{{"{field}":{number}}}}}"#))),
             (_, _) => (&[], patch(format!(r#"{{"{field}":{number}}}"#))),
         }
@@ -222,34 +224,23 @@ impl Twins {
         let has_ttl = match action {
             Action::Touch => true,
             Action::Clear | Action::Remove(_) | Action::Disable => false,
-            Action::Add(_) if !is_bad => self.additions_expire,
-            _ => self.mix == Mix::Full && self.random.random_bool(0.3),
+            _ => self.mix != Mix::Plain && self.random.random_bool(0.3),
         };
-        let ttls: &[u64] = if is_bad { &[3300, TTL_MS, 60_700] } else { &[TTL_MS] };
-        let ttl_ms = ttls.choose(&mut self.random).copied().filter(|_| has_ttl);
+        let ttl_ms = TTLS_MS.choose(&mut self.random).copied().filter(|_| has_ttl);
         Request { user, key, path, action, ttl_ms }
     }
 
     /// The contexts of a good write in both worlds.
     fn contexts(&mut self, region: usize, request: &Request) -> [Option<VersionVector>; 2] {
         let is_blind = self.random.random_bool(0.4) || request.action == Action::Touch;
-        let read = self.reads.remove(&(region, request.key)).filter(|_| !is_blind);
-        let Some(LastRead { contexts: [real, twin], logged }) = read else { return [None, None] };
-        let rule = self.worlds[0].rule;
-        let changes = self.worlds[0].logs[region][logged..].iter().map(|(.., change)| change);
-        let mut users = changes
-            .filter(|change| user_key(rule, &change.deltas[0].key) == request.key)
-            .map(|change| &change.stamp.as_ref().unwrap().user);
-        if rule == Rule::Siblings {
-            // A context does not cover the values that an undo has written since, so these stay as siblings.
-            return if users.any(|user| user == "admin") { [None, None] } else { [real, twin] };
-        }
-        // Changes do not have their contexts. So a deletion that finds nothing counts for all good writes of its region.
-        let is_outdated = users.any(|user| user != "bad" && user != "worse");
-        match rule {
-            _ if is_outdated || self.mix == Mix::Plain => [None, None],
-            Rule::Lww => [real, context(&self.worlds[1], region, request.key.as_bytes())],
-            _ => [real, None],
+        let read = self.reads.get(&(region, request.key)).filter(|_| !is_blind);
+        let [real, twin] = read.cloned().unwrap_or_default();
+        match self.worlds[0].rule {
+            Rule::Siblings => [real, twin],
+            _ if self.mix == Mix::Plain => [None, None],
+            // The context of a document is a condition, and an undo keeps a write whose condition has held.
+            Rule::Json => [real, None],
+            _ => [real, twin],
         }
     }
 
@@ -258,8 +249,7 @@ impl Twins {
             true => Some(world.state(region, key.as_bytes()).frontier(NS)),
             false => context(world, region, key.as_bytes()),
         });
-        let logged = self.worlds[0].logs[region].len();
-        self.reads.insert((region, key), LastRead { contexts, logged });
+        self.reads.insert((region, key), contexts);
         self.note(&format!("region {region} reads {key}"));
     }
 
@@ -281,10 +271,14 @@ impl Twins {
             (29..32, _) => {
                 self.worlds.iter_mut().for_each(expire);
                 self.note("all settle, and delete what has expired");
+                if self.random.random_bool(0.5) {
+                    self.worlds.iter_mut().for_each(collect);
+                    self.note("all drop their tombstones");
+                }
             }
             (32..42, _) => self.remember_read(region, key),
             (42..70, Some(user)) => {
-                if self.mix == Mix::Full && self.random.random_bool(0.5) {
+                if self.mix != Mix::Plain && self.random.random_bool(0.5) {
                     self.remember_read(region, key);
                 }
                 let request = self.request(user, region, key);
@@ -317,6 +311,9 @@ impl Twins {
 /// Returns how many keys had to be repaired, and how many were left; or else the history of a wrong key.
 fn compare_with_the_good_writes(rule: Rule, mix: Mix, seed: u64) -> Result<(usize, usize), String> {
     let mut twins = Twins::new(rule, mix, seed);
+    if mix == Mix::WithoutIntents {
+        twins.worlds[0].has_intents = false;
+    }
     let users = [("bad", true), ("worse", true)];
     let mut damaged = 0;
     let mut left = Vec::new();
@@ -361,13 +358,13 @@ fn compare_with_the_good_writes(rule: Rule, mix: Mix, seed: u64) -> Result<(usiz
 }
 
 fn seeds() -> std::ops::Range<u64> {
-    0..std::env::var("UNDO_SEEDS").map_or(400, |text| text.parse().unwrap())
+    0..std::env::var("UNDO_SEEDS").map_or(sized(10, 400), |text| text.parse().unwrap())
 }
 
 /// `percents`: for each mix, how many keys may be left for a hundred damaged ones.
-fn holds_for(rule: Rule, percents: [usize; 2]) {
+fn holds_for(rule: Rule, percents: [usize; 3]) {
     let mut failures = Vec::new();
-    for (mix, percent) in [Mix::Plain, Mix::Full].into_iter().zip(percents) {
+    for (mix, percent) in [Mix::Plain, Mix::Full, Mix::WithoutIntents].into_iter().zip(percents) {
         let mut damaged = 0;
         let mut left = 0;
         for seed in seeds() {
@@ -381,7 +378,9 @@ fn holds_for(rule: Rule, percents: [usize; 2]) {
         }
         let counts = format!("{rule:?}, {mix:?}: {damaged} keys were damaged, and {left} left");
         println!("{counts}");
-        failures.extend((damaged <= 100 || damaged * percent < left * 100).then_some(counts));
+        // A few histories can only show that some keys are repaired.
+        let percent = if damaged < 100 { 99 } else { percent };
+        failures.extend((damaged == 0 || damaged * percent < left * 100).then_some(counts));
     }
     failures.sort_by_key(String::len);
     let shortest = failures[..failures.len().min(5)].join("\n\n");
@@ -390,44 +389,44 @@ fn holds_for(rule: Rule, percents: [usize; 2]) {
 
 #[test]
 fn registers_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Lww, [0, 5]);
+    holds_for(Rule::Lww, [0, 5, 50]);
 }
 
 #[test]
 fn flags_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Flag, [0, 0]);
+    holds_for(Rule::Flag, [0, 0, 99]);
 }
 
 #[test]
 fn counters_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Counter, [0, 30]);
+    holds_for(Rule::Counter, [0, 0, 99]);
 }
 
 #[test]
 fn siblings_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Siblings, [50, 60]);
+    holds_for(Rule::Siblings, [30, 30, 99]);
 }
 
 #[test]
 fn sets_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Set, [50, 50]);
+    holds_for(Rule::Set, [0, 0, 99]);
 }
 
 #[test]
 fn maps_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Map, [50, 50]);
+    holds_for(Rule::Map, [0, 0, 99]);
 }
 
 #[test]
 fn documents_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Json, [50, 80]);
+    holds_for(Rule::Json, [0, 30, 99]);
 }
 
 #[test]
 fn cancelling_brings_back_every_value() {
     let rules = [Rule::Lww, Rule::Siblings, Rule::Counter, Rule::Set, Rule::Map, Rule::Json];
-    for (rule, seed) in rules.into_iter().cycle().zip(0..1200) {
-        let mut twins = Twins::new(rule, if seed < 600 { Mix::Plain } else { Mix::Full }, seed);
+    for (rule, seed) in rules.into_iter().cycle().zip(0..3 * seeds().end) {
+        let mut twins = Twins::new(rule, if seed % 12 < 6 { Mix::Full } else { Mix::Plain }, seed);
         twins.steps(40, Some("bad"));
         let history = twins.steps.join("\n");
         let world = &mut twins.worlds[0];
