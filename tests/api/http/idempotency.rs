@@ -24,6 +24,8 @@ async fn a_text_names_the_same_request_over_http_and_in_a_library() {
     for key in ["lemons", "limes"] {
         assert_eq!(sold.get(key).await.unwrap().counter(), 10, "{key}");
     }
+    let history = http.get("/v1/history/sold/limes").await.ok();
+    assert_eq!(history["writes"][0]["stamp"]["client"], "2027", "{history}");
     cluster.stop().await;
 }
 
