@@ -27,6 +27,7 @@ mod commits;
 mod erase;
 mod lost;
 mod once;
+mod seen;
 mod split;
 
 const NS: NamespaceId = NamespaceId(5);
@@ -55,6 +56,7 @@ fn write(region: u16, wall: u64, operations: Vec<Operation>) -> Write {
         mutations: Vec::new(),
         extent: Default::default(),
         stamp: None,
+        erased_until: None,
     }
 }
 
