@@ -15,12 +15,13 @@ use std::{
 
 use parking_lot::{Condvar, Mutex};
 use tombolo_encryption::Keyring;
-use tombolo_files::sync_dir;
+use tombolo_files::{if_found, sync_dir};
 
 use crate::{
     LogError,
     log::Shared,
     metrics::add,
+    renewal::has_only_key,
     segment::{self, SegmentFile},
 };
 
@@ -28,6 +29,8 @@ use crate::{
 const MARK_DELAY: Duration = Duration::from_secs(5);
 /// Delay before another attempt to release a segment.
 const RETRY_DELAY: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 30 });
+/// How long the log counts as busy. It would then fill a short segment before a spare is ready.
+const BUSY_TIME: Duration = Duration::from_secs(10);
 
 /// A spare is filled in steps of this size, with pauses this many times as long as the step. All at
 /// once, it would delay the syncs of the log by tens of milliseconds.
@@ -42,14 +45,15 @@ struct State {
     /// After a failure, no segment is released before this time.
     retire_at: Option<Instant>,
     spares: Vec<PathBuf>,
-    /// Former spares, which may have erased entries, until they are deleted.
+    /// Former spares and segments, which may have erased entries, until they are deleted or wiped.
     discarded: Vec<PathBuf>,
-    /// Segments before this one are deleted instead of recycled.
+    /// Segments before this one are not recycled as they are.
     recycle_from: u32,
     /// A spare segment is needed: the log has filled a part of its first one.
     fill: bool,
     /// The current segment is so full that the spare must be filled without pauses.
     is_urgent: bool,
+    busy_until: Option<Instant>,
     mark_now: bool,
     mark_due: Option<Instant>,
     stop: bool,
@@ -70,6 +74,8 @@ pub(crate) struct Helper {
     state: Mutex<State>,
     wake: Condvar,
     next_spare: AtomicU64,
+    /// Locked while discarded files are cleared. Erasures can run at the same time.
+    clearing: Mutex<()>,
 }
 
 enum Task {
@@ -87,6 +93,7 @@ impl Helper {
             state: Mutex::new(state),
             wake: Condvar::new(),
             next_spare: AtomicU64::new(next_spare),
+            clearing: Mutex::default(),
         }
     }
 
@@ -96,27 +103,51 @@ impl Helper {
         spare
     }
 
-    /// Replaces the spares by a new one, and ends the recycling of segments before `recycle_from`.
-    pub(crate) fn replace_spares(&self, new: PathBuf, recycle_from: u32) {
+    /// Discards the spares, and ends the recycling of segments before `recycle_from`. No spare is created
+    /// until the next request.
+    pub(crate) fn discard_spares(&self, recycle_from: u32) {
         let mut state = self.state.lock();
-        let old = std::mem::replace(&mut state.spares, vec![new]);
+        let old = std::mem::take(&mut state.spares);
         state.discarded.extend(old);
         state.recycle_from = recycle_from;
+        state.fill = false;
     }
 
-    /// Deletes the spares that were replaced. Returns false if a segment may be about to become one.
-    pub(crate) fn delete_discarded(&self) -> Result<bool, LogError> {
+    /// Deletes the discarded files, but wipes one if the log has no spare. Returns false if a segment may be
+    /// about to be discarded.
+    pub(crate) fn clear_discarded(&self, shared: &Shared) -> Result<bool, LogError> {
+        let _clearing = self.clearing.lock();
         let (discarded, is_retiring) = {
             let state = self.state.lock();
             (state.discarded.clone(), state.is_retiring)
         };
+        let active_key = shared.keyring.as_ref().map(Keyring::active_key);
         for path in discarded {
-            if path.exists() {
-                fs::remove_file(&path).map_err(LogError::io("delete", &path))?;
+            let needs_spare = self.state.lock().spares.is_empty();
+            let bytes = shared.config.segment_bytes;
+            // A file that cannot be wiped may be damaged.
+            let is_wiped = needs_spare
+                && active_key.is_none_or(|key| has_only_key(&path, key))
+                && segment::wipe_spare(&shared.dir, &path, bytes, FILL_STEP_BYTES).is_ok();
+            if !is_wiped {
+                for name in [path.clone(), path.with_extension("tmp")] {
+                    if_found(fs::remove_file(&name)).map_err(LogError::io("delete", &name))?;
+                }
             }
-            self.state.lock().discarded.retain(|other| *other != path);
+            let mut state = self.state.lock();
+            state.discarded.retain(|other| *other != path);
+            state.spares.extend(is_wiped.then_some(path));
         }
         Ok(!is_retiring)
+    }
+
+    /// Notes that the log has received several MiB since the last call.
+    pub(crate) fn note_log_busy(&self) {
+        self.state.lock().busy_until = Some(Instant::now() + BUSY_TIME);
+    }
+
+    pub(crate) fn is_log_busy(&self) -> bool {
+        self.state.lock().busy_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Returns the size of the files without live data: spares, and old segments that are not
@@ -270,7 +301,10 @@ fn retire(shared: &Shared, file: &Arc<SegmentFile>) -> Result<(), LogError> {
     let unused = Arc::strong_count(file) == 1;
     let wanted = {
         let state = shared.helper.state.lock();
-        state.spares.len() < shared.config.spare_segments && state.recycle_from <= file.seq
+        // An erasure wipes an older segment, if it has no other file for that.
+        let is_only_file = state.spares.is_empty() && state.discarded.is_empty();
+        state.spares.len() < shared.config.spare_segments
+            && (state.recycle_from <= file.seq || is_only_file)
     };
     // An earlier attempt may have failed only at the sync.
     if !path.exists() {
@@ -280,7 +314,7 @@ fn retire(shared: &Shared, file: &Arc<SegmentFile>) -> Result<(), LogError> {
         fs::rename(path, &spare).map_err(LogError::io("recycle", path))?;
         let synced = sync_dir(&shared.dir).map_err(LogError::io("recycle", path));
         let mut state = shared.helper.state.lock();
-        // An erasure may have begun in the meantime.
+        // An erasure may also have begun in the meantime.
         if synced.is_ok() && state.recycle_from <= file.seq {
             state.spares.push(spare);
         } else {

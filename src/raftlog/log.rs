@@ -42,7 +42,7 @@ pub const MAX_ENTRY_BYTES: u64 = 16 * 1024 * 1024;
 
 /// If the current write has taken longer than this, closing does not wait for it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-const MIN_SEGMENT_BYTES: u64 = 64 * 1024;
+pub(crate) const MIN_SEGMENT_BYTES: u64 = 64 * 1024;
 const MAX_SEGMENT_BYTES: u64 = 1024 * 1024 * 1024;
 
 /// Settings of the log. All may change between starts; existing segments keep their size.

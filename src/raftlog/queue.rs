@@ -66,6 +66,8 @@ pub(crate) enum Job {
     /// files before it are then deleted ([`crate::erasure`]).
     Erase {
         spare: PathBuf,
+        /// The size of `spare`.
+        capacity: u64,
         started: Arc<OnceLock<u32>>,
     },
 }

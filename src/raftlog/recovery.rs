@@ -122,7 +122,7 @@ pub(crate) fn recover(
     let mut spares =
         listing.spares.split_off(listing.spares.len().saturating_sub(config.spare_segments));
     let opened = open_segments(dir, &listing.segments, keyring)?;
-    let (scan, tail) = scan(dir, &opened, &marks)?;
+    let (scan, tail) = scan(dir, config, &opened, &marks)?;
     let mut marks = compare(&scan.groups, &marks)?;
 
     // All checks have passed. Files may change from here on.
@@ -253,8 +253,14 @@ fn open_segments(
 }
 
 /// Reads all segments. Also returns the doubtful tail of the newest one.
-fn scan(dir: &Path, opened: &[Opened], marks: &Marks) -> Result<(Scan, Tail), LogError> {
-    let mut scan = Scan::new(opened.iter().map(|it| &it.file), marks.groups.keys().copied());
+fn scan(
+    dir: &Path,
+    config: &Config,
+    opened: &[Opened],
+    marks: &Marks,
+) -> Result<(Scan, Tail), LogError> {
+    let files = opened.iter().map(|opened| &opened.file);
+    let mut scan = Scan::new(files, marks.groups.keys().copied(), config.segment_bytes);
     let mut tail = Tail::none(DATA_START);
     for (position, Opened { file, corrected, .. }) in opened.iter().enumerate() {
         if corrected.is_some() {

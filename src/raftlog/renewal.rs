@@ -53,7 +53,7 @@ impl RaftLog {
         }
         check_space(EXTRA_SEGMENTS * shared.config.segment_bytes)
             .map_err(LogError::io("copy the segments in", &shared.dir))?;
-        *renewal = Some(LogErasure::begin(shared)?);
+        *renewal = Some(LogErasure::begin(shared, shared.config.segment_bytes)?);
         Ok(false)
     }
 
@@ -79,12 +79,17 @@ pub(crate) fn take_spare_for(
 ) -> Result<Option<PathBuf>, LogError> {
     let Some(key) = key else { return Ok(take()) };
     while let Some(spare) = take() {
-        if Content::of(&spare).is_ok_and(|content| content.has_only(key.data_key())) {
+        if has_only_key(&spare, key.data_key()) {
             return Ok(Some(spare));
         }
         fs::remove_file(&spare).map_err(LogError::io("delete", &spare))?;
     }
     Ok(None)
+}
+
+/// Whether a spare has nothing but zeros, or data under this key.
+pub(crate) fn has_only_key(spare: &Path, key: DataKeyId) -> bool {
+    Content::of(spare).is_ok_and(|content| content.has_only(key))
 }
 
 /// What a segment or spare contains, according to its header.

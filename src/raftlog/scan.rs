@@ -64,12 +64,14 @@ impl InvalidBatch {
 }
 
 impl Scan {
-    /// `groups` are those of the watermark, whose records may all be lost.
+    /// `groups` are those of the watermark, whose records may all be lost. A short segment counts as one of
+    /// `usual_bytes`, so that it does not lower the limit on entries for the checkpoints before it.
     pub(crate) fn new<'a>(
         segments: impl Iterator<Item = &'a SegmentFile> + Clone,
         groups: impl Iterator<Item = u64>,
+        usual_bytes: u64,
     ) -> Self {
-        let bytes: u64 = segments.clone().map(|file| file.capacity).sum();
+        let bytes: u64 = segments.clone().map(|file| file.capacity.max(usual_bytes)).sum();
         let max_entries = bytes / HEADER_BYTES as u64;
         Self {
             groups: groups.map(|group| (group, GroupReplay::default())).collect(),

@@ -256,6 +256,39 @@ pub(crate) fn create_spare_in_steps(
         .map_err(LogError::io("prepare segment", &temporary))
 }
 
+/// Makes a used spare equal to a new one. Writes only the parts that are not zeros yet, and syncs after
+/// every `step_bytes` of them. Meanwhile, the file has a temporary name, so a crash does not leave a spare
+/// whose header hides the rest.
+pub(crate) fn wipe_spare(
+    dir: &Path,
+    path: &Path,
+    capacity: u64,
+    step_bytes: u64,
+) -> io::Result<()> {
+    let temporary = path.with_extension("tmp");
+    fs::rename(path, &temporary)?;
+    sync_dir(dir)?;
+    let file = OpenOptions::new().read(true).write(true).open(&temporary)?;
+    if file.metadata()?.len() != capacity {
+        return Err(io::Error::other("the file does not have the size of a segment"));
+    }
+    let mut buf = vec![0; ZEROS.len()];
+    let mut unsynced = 0;
+    for offset in (0..capacity).step_by(ZEROS.len()) {
+        let len = read_up_to(&file, &mut buf, offset)?;
+        if buf[..len] != ZEROS[..len] {
+            file.write_all_at(&ZEROS[..len], offset)?;
+            unsynced += len as u64;
+        }
+        if step_bytes <= unsynced {
+            file.sync_data()?;
+            unsynced = 0;
+        }
+    }
+    file.sync_data()?;
+    fs::rename(&temporary, path)
+}
+
 /// Turns a spare file into the segment that `header` describes. Durable on return.
 pub(crate) fn activate(
     dir: &Path,

@@ -17,7 +17,7 @@ use std::{
     io, mem,
     os::unix::fs::FileExt,
     panic::{AssertUnwindSafe, catch_unwind},
-    path::PathBuf,
+    path::Path,
     sync::Arc,
     time::Instant,
 };
@@ -231,8 +231,8 @@ impl Writer {
             }
             Job::Evacuated { segment } => self.batch.evacuated.push(segment),
             Job::RetryEvacuation => self.consider_evacuation = true,
-            Job::Erase { spare, started } => {
-                self.leave_old_files(spare)?;
+            Job::Erase { spare, capacity, started } => {
+                self.leave_old_files(&spare, capacity)?;
                 started.get_or_init(|| self.head.seq);
             }
         }
@@ -240,11 +240,17 @@ impl Writer {
     }
 
     /// Continues in `spare`, and makes sure that no earlier file is kept or used again.
-    fn leave_old_files(&mut self, spare: PathBuf) -> io::Result<()> {
+    fn leave_old_files(&mut self, spare: &Path, mut capacity: u64) -> io::Result<()> {
         self.flush_with_checkpoint()?;
         self.erased_below = self.head.seq.saturating_add(1);
-        self.shared.helper.replace_spares(spare, self.erased_below);
-        self.start_segment(0)?;
+        self.shared.helper.discard_spares(self.erased_below);
+        self.shared.metrics.writing(Some(Instant::now()));
+        // A short segment may have no room for the states of very many groups.
+        if capacity < DATA_START + (self.opening_bytes(true) + BATCH_ALIGN) as u64 {
+            capacity = self.shared.config.segment_bytes;
+            segment::create_spare(spare, capacity).map_err(io::Error::other)?;
+        }
+        self.continue_in(spare, capacity, self.shared.keyring.as_ref().map(SegmentKey::generate))?;
         self.flush_with_checkpoint()
     }
 
@@ -367,6 +373,18 @@ impl Writer {
                 path
             }
         };
+        self.continue_in(&spare, capacity, key)?;
+        self.shared.helper.request_spare(false);
+        Ok(())
+    }
+
+    /// Turns a spare of this size into the next segment.
+    fn continue_in(
+        &mut self,
+        spare: &Path,
+        capacity: u64,
+        key: Option<SegmentKey>,
+    ) -> io::Result<()> {
         let seq = self
             .head
             .seq
@@ -375,13 +393,12 @@ impl Writer {
         let header =
             SegmentHeader { seq, log_id: self.shared.log_id, capacity, prev_end: self.offset };
         let file =
-            segment::activate(&self.shared.dir, &spare, header, key).map_err(io::Error::other)?;
+            segment::activate(&self.shared.dir, spare, header, key).map_err(io::Error::other)?;
         self.head = Arc::new(file);
         self.offset = DATA_START;
         self.consider_evacuation = true;
         self.shared.segments.write().insert(seq, Arc::clone(&self.head));
         self.shared.watermark.record_head(seq);
-        self.shared.helper.request_spare(false);
         self.shared.metrics.writing(None);
         Ok(())
     }
@@ -465,6 +482,7 @@ impl Writer {
         let now = self.unmarked_bytes >= MARK_BYTES;
         if now {
             self.unmarked_bytes = 0;
+            self.shared.helper.note_log_busy();
         }
         if !batch.changed_groups.is_empty() {
             self.shared.helper.mark(now);
@@ -481,8 +499,9 @@ impl Writer {
             self.buf.shrink_to(KEEP_BUFFER_BYTES);
         }
         self.buf.clear();
-        if self.offset > self.head.capacity / 8 {
-            self.shared.helper.request_spare(self.offset > self.head.capacity / 2);
+        let is_half_full = self.offset > self.head.capacity / 2;
+        if is_half_full || self.offset > self.shared.config.segment_bytes / 8 {
+            self.shared.helper.request_spare(is_half_full);
         }
         if purged || self.consider_evacuation {
             self.retire();

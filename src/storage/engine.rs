@@ -41,6 +41,8 @@ use crate::{
 const OPEN_FILES_MAX: u16 = 16_384;
 /// RocksDB does not replace a smaller manifest.
 const MANIFEST_BYTES_MIN: usize = 256 << 10;
+/// The size up to which a level is the first below level 0.
+pub(crate) const BASE_LEVEL_BYTES: u64 = 128 << 20;
 const BLOCK_BYTES: usize = 8 << 10;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// LZ4 takes larger steps at negative levels. Files above the last level are a tenth of the data, and
@@ -53,9 +55,10 @@ const MEMTABLE_BYTES_MIN: usize = 1 << 20;
 const OPTIONS_WITHOUT_SETTER: &str = concat!(
     // The manifest has keys, so it must not take long until RocksDB replaces it (`purge`).
     "max_manifest_space_amp_pct=25;",
-    // Compactions end a file where a shard ends. Files for a child could not enter a level in which another
-    // file spans their keys (`split`).
-    "sst_partitioner_factory={id=SstPartitionerFixedPrefixFactory;length=2};",
+    // Compactions end a file where a shard or a kind ends. Files for a child could not enter a level in which
+    // another file spans their keys (`split`). And a change of a shard's metadata or change log does not
+    // rewrite its records (decision 54).
+    "sst_partitioner_factory={id=SstPartitionerFixedPrefixFactory;length=3};",
     // Checksums of blocks cannot reveal a bit that flips before its file is written.
     "memtable_protection_bytes_per_key=2;paranoid_file_checks=true;",
     // That check reads each new file through the block cache, where its blocks would outlive it.
@@ -438,7 +441,7 @@ pub(crate) fn db_options(config: StoreConfig, files: &Files) -> Options {
     options.set_write_buffer_size(memtable_bytes(&config));
     options.set_max_write_buffer_number(3);
     options.set_target_file_size_base(32 << 20);
-    options.set_max_bytes_for_level_base(128 << 20);
+    options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES);
 
     options.set_max_open_files(open_files_max().into());
     options.set_max_file_opening_threads(1);

@@ -12,22 +12,22 @@
 //! `damage`).
 
 mod notes;
+mod tables;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
 };
 
-use rocksdb::BottommostLevelCompaction;
 use tombolo_core::{NamespaceId, ShardId};
 
 pub use self::notes::{PurgedKeys, PurgedNamespace, PurgedShard};
+use self::tables::UpperLevel;
 use crate::{
     BlobCompaction, StorageError, Store,
-    compaction::{STEP_BYTES, check_step_space, split},
     database::{name_of, names_in},
     files::CURRENT,
-    layout::{self, Keys, Kind, Meta, STORE_FILLER_PREFIX},
+    layout::{self, Keys, Kind, STORE_FILLER_PREFIX},
 };
 
 /// The length of the key that makes the manifest grow.
@@ -36,19 +36,21 @@ const FILLER_BYTES: usize = 64 << 10;
 /// The purge of erased namespaces and dropped shards, in steps.
 pub struct Purge {
     store: Store,
-    /// The shards with erased namespaces.
+    /// The shards with erased namespaces or keys.
     shards: BTreeSet<ShardId>,
     dropped: BTreeSet<ShardId>,
     dropped_bytes: u64,
     /// The ranges with the erased data.
     ranges: Vec<Range<Vec<u8>>>,
-    /// The ranges that had erased keys among other data.
+    /// The ranges that had erased data among other data.
     mixed_ranges: Vec<Range<Vec<u8>>>,
     /// The size of each namespace's data in the table files, at the start.
     table_bytes: BTreeMap<NamespaceId, u64>,
     /// A sequence number of RocksDB that is not before any of the erasures and drops.
     erased_at: u64,
     phase: Phase,
+    /// Set during the phases that compact.
+    upper_level: Option<UpperLevel>,
 }
 
 enum Phase {
@@ -97,10 +99,15 @@ impl Store {
         self.engine.finish_portions()?;
         let erased_at = self.engine.db.latest_sequence_number();
         self.flush_slowly()?;
-        let shards = erased.iter().map(|&(_, shard)| shard).collect();
+        let shards: BTreeSet<_> = erased.iter().map(|&(_, shard)| shard).collect();
         let dropped_bytes = dropped.iter().map(|&shard| self.engine.disk_bytes(shard)).sum();
         let (store, phase) = (self.clone(), Phase::Snapshots);
-        let mixed_ranges = Vec::new();
+        // The removed results of requests are among those of other namespaces.
+        let mixed = |&shard: &ShardId| {
+            [Kind::Meta, Kind::Dedup, Kind::DedupBlock]
+                .map(|kind| Keys::new(shard).kind_range(kind))
+        };
+        let mixed_ranges = shards.iter().flat_map(mixed).collect();
         Ok(Purge {
             store,
             shards,
@@ -111,6 +118,7 @@ impl Store {
             table_bytes,
             erased_at,
             phase,
+            upper_level: None,
         })
     }
 
@@ -133,14 +141,13 @@ fn ranges_of(namespace: NamespaceId, shard: ShardId) -> impl Iterator<Item = Ran
 
 impl Purge {
     /// Also purges all that these shards had removed from these namespaces when the purge began, by rewriting the
-    /// rest. Call it before the first step.
+    /// files that may have it. Call it before the first step.
     #[must_use]
     pub fn with_keys_of(mut self, places: &[(NamespaceId, ShardId)]) -> Self {
         for (namespace, shard) in self.store.with_copies(places) {
             self.shards.insert(shard);
-            // The cursor of an index that was being built is a user's key.
-            let cursors = Keys::new(shard).meta(Meta::Indexes(namespace)).to_vec();
-            let cursors = cursors.clone()..[cursors, vec![0]].concat();
+            // The metadata has users' keys, such as the cursor of an index that was being built.
+            let cursors = Keys::new(shard).kind_range(Kind::Meta);
             self.mixed_ranges.extend(ranges_of(namespace, shard).chain([cursors]));
         }
         self
@@ -182,13 +189,8 @@ impl Purge {
                 }
                 let mut ranges = [&self.ranges[..], &self.mixed_ranges].concat();
                 ranges.extend(self.dropped.iter().copied().map(layout::shard_range));
-                // The removed results of requests are among those of other namespaces.
-                for &shard in &self.shards {
-                    ranges.extend(
-                        [Kind::Dedup, Kind::DedupBlock].map(|it| Keys::new(shard).kind_range(it)),
-                    );
-                }
                 ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+                self.upper_level = UpperLevel::of(store)?;
                 self.phase = Phase::Tables(store.steps_over(&ranges)?);
             }
             Phase::Tables(steps) => match steps.front() {
@@ -209,6 +211,7 @@ impl Purge {
             Phase::Manifest(_) => {
                 let filler = filler_key();
                 store.compact(None, &filler, &filler)?;
+                self.upper_level = None;
                 self.phase = Phase::Replaced(store.unused_files()?);
             }
             Phase::Replaced(files) => {
@@ -234,46 +237,6 @@ fn filler_key() -> Vec<u8> {
 }
 
 impl Store {
-    /// Returns the steps that compact sorted ranges. Ranges with little between them are joined, so that
-    /// the files that they share are not rewritten for each.
-    fn steps_over(
-        &self,
-        ranges: &[Range<Vec<u8>>],
-    ) -> Result<VecDeque<Range<Vec<u8>>>, StorageError> {
-        let mut joined: Vec<Range<Vec<u8>>> = Vec::new();
-        for range in ranges {
-            let is_near = |end: &Vec<u8>| {
-                range.start <= *end
-                    || self.engine.table_bytes_in(&(end.clone()..range.start.clone())) < STEP_BYTES
-            };
-            match joined.last_mut() {
-                Some(last) if is_near(&last.end) => {
-                    last.end = range.end.clone().max(last.end.clone())
-                }
-                Some(_) | None => joined.push(range.clone()),
-            }
-        }
-        let files = self.engine.db.live_files().map_err(|error| self.engine.error(None, &error))?;
-        let files = files.into_iter().filter_map(|it| Some((it.start_key?, it.size as u64)));
-        let files: Vec<_> = files.collect();
-        Ok(joined.into_iter().flat_map(|range| split(range, files.clone())).collect())
-    }
-
-    /// Rewrites all table files with keys in `step`. Those in the `erased` ranges need no space.
-    fn rewrite(
-        &self,
-        step: &Range<Vec<u8>>,
-        erased: &[Range<Vec<u8>>],
-    ) -> Result<(), StorageError> {
-        let parts = erased.iter().map(|it| (&it.start).max(&step.start)..(&it.end).min(&step.end));
-        let parts = parts.filter(|it| it.start < it.end).map(|it| it.start.clone()..it.end.clone());
-        let erased_bytes: u64 = parts.map(|part| self.engine.table_bytes_in(&part)).sum();
-        let live_bytes = self.engine.table_bytes_in(step).saturating_sub(erased_bytes);
-        check_step_space(live_bytes, self.disk_free_bytes()?)?;
-        // Even new files: a compaction that began while an old snapshot existed may have written them.
-        self.compact_with(BottommostLevelCompaction::Force, None, &step.start, &step.end)
-    }
-
     fn manifest_name(&self) -> Result<String, StorageError> {
         let path = self.engine.db.path().join(CURRENT);
         let name = self.engine.db.files.read(&path);
@@ -296,9 +259,7 @@ impl Store {
         files.retain(|it| {
             it.ends_with(".sst") || it.ends_with(".blob") || it.starts_with("MANIFEST")
         });
-        let tables =
-            self.engine.db.live_files().map_err(|error| self.engine.error(None, &error))?;
-        for table in tables {
+        for table in self.table_files()? {
             files.remove(name_of(&table));
         }
         for name in self.engine.blob_file_names()?.into_iter().chain([self.manifest_name()?]) {

@@ -6,6 +6,7 @@ mod bounded;
 mod catalog;
 mod clients;
 mod erased_keys;
+mod erasure_cost;
 mod erasure;
 mod homes;
 mod images;

@@ -6,6 +6,7 @@ mod common;
 mod crash;
 mod damage;
 mod encryption;
+mod erasure;
 mod lifecycle;
 mod model;
 mod renewal;

@@ -93,6 +93,65 @@ fn an_overwritten_value_leaves_a_chunk_of_the_change_log_whose_later_changes_sta
     assert_eq!(log(), before);
 }
 
+/// Overwrites the value of a key, and trims the change log.
+fn remove_value(shard: &ShardStore) {
+    run_write(shard, write(3, vec![put("0500", "later")]));
+    trim_all(shard);
+}
+
+fn purge_keys(store: &Store) {
+    finish_purge(&mut store.purge(&[], [].into()).unwrap().with_keys_of(&[(LWW, SHARD)]));
+}
+
+#[test]
+fn a_purge_of_keys_keeps_the_files_that_have_no_removed_pairs() {
+    let (_dir, store, shard) = fresh();
+    let options = [("disable_auto_compactions", "true"), ("target_file_size_base", "65536")];
+    store.engine.db.set_options(&options).unwrap();
+    let other = store.shard(ShardId(SHARD.0 + 1)).unwrap();
+    for shard in [&shard, &other] {
+        let value = |number| put(&format!("{number:04}"), incompressible(number, 1000));
+        run_write(shard, write(1, (0..1000).map(value).collect()));
+        trim_all(shard);
+    }
+    run_write(&shard, write(2, vec![put("0500", VALUE)]));
+    store.flush().unwrap();
+    store.compact(None, &[0], &[0xff; 4]).unwrap();
+    let before =
+        BTreeSet::from_iter(store.table_files().unwrap().into_iter().map(|file| file.name));
+    remove_value(&shard);
+    run_write(&other, write(3, vec![put("new", "v")]));
+    assert!(leftovers(&store).contains("sst"));
+    let kept = [dump(&shard), dump(&other)];
+
+    purge_keys(&store);
+
+    assert_eq!(leftovers(&store), BTreeSet::new());
+    assert_eq!([dump(&shard), dump(&other)], kept);
+    let mut files = store.table_files().unwrap();
+    files.retain(|file| !before.contains(&file.name));
+    let written: usize = files.iter().map(|file| file.size).sum();
+    assert!(written < 300_000, "{written} bytes of 2 MB");
+}
+
+#[test]
+fn a_value_that_the_last_level_has_kept_for_a_snapshot_is_purged() {
+    let (_dir, store, shard) = fresh();
+    store.engine.db.set_options(&[("disable_auto_compactions", "true")]).unwrap();
+    run_write(&shard, write(2, vec![put("0500", VALUE)]));
+    store.flush().unwrap();
+    let snapshot = shard.export().unwrap();
+    remove_value(&shard);
+    store.flush().unwrap();
+    store.compact(None, &[0], &[0xff; 4]).unwrap();
+    drop(snapshot);
+    assert!(leftovers(&store).contains("sst"));
+
+    purge_keys(&store);
+
+    assert_eq!(leftovers(&store), BTreeSet::new());
+}
+
 #[test]
 fn a_blob_file_that_a_crash_has_left_unfinished_does_not_block_a_purge() {
     let (_dir, store, shard) = fresh();

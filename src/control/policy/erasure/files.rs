@@ -22,6 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const QUIET_TIME: Duration = Duration::from_secs(10);
 /// How long a leader keeps its log for responsive followers. Afterwards, they need a snapshot.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The logs of the shards without erased keys are copied up to this total size, and purged beyond it.
+const COPIED_LOG_BYTES_MAX: u64 = 4 << 20;
 /// Limit on the rest after a step.
 const REST_MAX: Duration = Duration::from_secs(2);
 
@@ -50,6 +52,19 @@ impl Purges {
             self.remove_results(&shards.keys().copied().collect()).await?;
         }
         shards.extend(keys.values().map(|(shard, _)| (shard.id(), shard.clone())));
+        if !keys.is_empty() {
+            let mut others = Vec::from_iter(self.shards.local_replicas());
+            others.retain(|shard| {
+                !shards.contains_key(&shard.id())
+                    && !shard.is_sealed()
+                    && shard.check_not_rebuilding().is_ok()
+            });
+            if COPIED_LOG_BYTES_MAX
+                < others.iter().map(|shard| shard.group().log_bytes()).sum::<u64>()
+            {
+                shards.extend(others.into_iter().map(|shard| (shard.id(), shard)));
+            }
+        }
         // The catalog's shard drops its user data after a split, but keeps its log.
         let catalog = self.shards.catalog_shard();
         if marks.iter().any(|it| it.shard == catalog.id()) {

@@ -1,7 +1,8 @@
 //! When erased keys are purged from this node's files, and what the node reports of that.
 //!
-//! A replica needs a purge while its marks are beyond the node's note. Unlike an erased namespace, this one keeps its
-//! other data, which the purge rewrites. So purges rest in between, and the next one serves all that has become due.
+//! A replica needs a purge while its marks are beyond the node's note, unless it cannot have the keys of those
+//! erasures. The namespace keeps its other data, and the purge rewrites a part of that. So long purges have a minimum
+//! interval, and the next one serves all that has become due.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +12,7 @@ use std::{
 use tokio::time::Instant;
 use tombolo_core::{
     NamespaceId, NodeId, ShardId, VersionVector,
-    erasure::{ErasureMarks, NodeReport, ReplicaReport},
+    erasure::{ErasureMarks, NodeReport, Reach, ReplicaReport},
 };
 use tombolo_shard::{DirtyNamespaces, Shard};
 use tombolo_storage::{PurgedKeys, StorageError};
@@ -30,24 +31,45 @@ pub(super) type KeysDue = BTreeMap<(NamespaceId, ShardId), (Shard, ErasureMarks)
 /// What the loop of the purges keeps between its passes.
 #[derive(Default)]
 pub(super) struct KeyPurges {
-    /// Those in the store, once they are read.
+    /// Those in the store, once they are read. They also cover later erasures that needed no purge, which are not worth
+    /// a flush: a restart checks them again.
     notes: Option<BTreeMap<NamespaceId, PurgedKeys>>,
     dirty: DirtyNamespaces,
     rest_until: Option<Instant>,
-    /// The erasures of the last purge that followed a rest. Their other shards and steps do not wait for the next one.
-    begun: BTreeMap<NamespaceId, VersionVector>,
+    begun: BegunErasures,
 }
 
 impl KeyPurges {
     fn is_resting(&self) -> bool {
         self.rest_until.is_some_and(|until| Instant::now() < until)
     }
+
+    /// Starts the rest after a purge that has worked for `duration`.
+    fn rest_after(&mut self, duration: Duration) {
+        let rest = Some(REST_FACTOR * duration).filter(|&rest| REST_MIN <= rest);
+        self.rest_until = self.rest_until.max(rest.map(|rest| Instant::now() + rest.min(REST_MAX)));
+    }
 }
 
-/// The part of `marks` that concerns these erasures.
-fn within(marks: &ErasureMarks, erasures: &VersionVector) -> ErasureMarks {
-    let cleared = marks.cleared.meet(erasures);
-    ErasureMarks { cleared, finished: marks.finished.meet(erasures), ..marks.clone() }
+/// The erasures of the last purge that followed a rest. Their other shards and steps do not wait for the next one.
+#[derive(Default)]
+struct BegunErasures(BTreeMap<NamespaceId, VersionVector>);
+
+impl BegunErasures {
+    fn of<'a>(due: impl Iterator<Item = (NamespaceId, &'a ErasureMarks)>) -> Self {
+        let mut begun = Self::default();
+        for (namespace, marks) in due {
+            begun.0.entry(namespace).or_default().join(&marks.cleared);
+        }
+        begun
+    }
+
+    /// The part of a replica's marks that is purged during a rest.
+    fn part_of(&self, namespace: NamespaceId, marks: &ErasureMarks) -> ErasureMarks {
+        let erasures = self.0.get(&namespace).cloned().unwrap_or_default();
+        let cleared = marks.cleared.meet(&erasures);
+        ErasureMarks { cleared, finished: marks.finished.meet(&erasures), ..marks.clone() }
+    }
 }
 
 /// What the node knows for the reports.
@@ -87,6 +109,7 @@ impl Purges {
             let mut note = earlier.clone();
             note.retain(|shard, _| in_files.contains(shard));
             let mut report = BTreeMap::<_, ReplicaReport>::new();
+            let mut skipped = PurgedKeys::new();
             for shard in replicas.iter().filter(|shard| shard.holds(namespace)) {
                 let Ok(applied) = shard.while_open(shard.erasure_marks(namespace)).await else {
                     continue;
@@ -104,12 +127,21 @@ impl Purges {
                 {
                     purged.clone_from(&applied);
                 }
-                let is_due = match state.begun.get(&namespace) {
-                    _ if !is_resting => !purged.includes_purges_of(&applied),
-                    Some(begun) => !purged.includes_purges_of(&within(&applied, begun)),
-                    None => false,
+                let mut purged = purged.clone();
+                let wanted = if is_resting {
+                    state.begun.part_of(namespace, &applied)
+                } else {
+                    applied.clone()
                 };
-                if is_due {
+                for marks in [&applied, &wanted] {
+                    if !purged.includes_purges_of(marks)
+                        && !self.may_have_keys(shard, namespace, &purged, marks).await
+                    {
+                        purged.advance(marks);
+                        skipped.insert(shard.id(), purged.clone());
+                    }
+                }
+                if !purged.includes_purges_of(&wanted) {
                     due.insert((namespace, shard.id()), (shard.clone(), applied.clone()));
                 }
                 if !purged.of_incarnation(applied.incarnation).finished.covers_all(&listed.made) {
@@ -118,12 +150,16 @@ impl Purges {
                 report.entry(shard.id()).or_default().applied = applied;
             }
             note.retain(|_, purged| !purged.cleared.is_empty());
+            let has_changed = note != earlier;
+            note.extend(skipped);
             for (&shard, purged) in &note {
                 report.entry(shard).or_default().purged.clone_from(purged);
             }
             self.key_reports.lock().own.insert(namespace, report);
-            if note != earlier {
+            if has_changed {
                 changed.insert(namespace, note);
+            } else if !note.is_empty() {
+                notes.insert(namespace, note);
             }
         }
         self.save_keys(notes, changed).await?;
@@ -131,12 +167,33 @@ impl Purges {
             unsettled.contains(&id) && self.shards.catalog().current().with_id(id).is_some()
         });
         if !is_resting {
-            state.begun.clear();
-            for ((namespace, _), (_, marks)) in &due {
-                state.begun.entry(*namespace).or_default().join(&marks.cleared);
-            }
+            let marks = due.iter().map(|(&(namespace, _), (_, marks))| (namespace, marks));
+            state.begun = BegunErasures::of(marks);
         }
         Ok(due)
+    }
+
+    /// Whether a replica's files may have keys of the erasures that `marks` have beyond `purged`. True in any doubt.
+    async fn may_have_keys(
+        &self,
+        shard: &Shard,
+        namespace: NamespaceId,
+        purged: &ErasureMarks,
+        marks: &ErasureMarks,
+    ) -> bool {
+        if shard.check_not_rebuilding().is_err() {
+            return true;
+        }
+        let purged = purged.of_incarnation(marks.incarnation);
+        for (after, upto) in
+            [(&purged.cleared, &marks.cleared), (&purged.finished, &marks.finished)]
+        {
+            let reach = self.shards.reach_of_erasures(shard.id(), namespace, after, upto).await;
+            if !matches!(reach, Ok(Reach::Nothing)) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Notes a purge that has worked for `duration`.
@@ -146,12 +203,11 @@ impl Purges {
         purged: KeysDue,
         duration: Duration,
     ) -> Result<(), StorageError> {
-        let Some(notes) = state.notes.as_mut().filter(|_| !purged.is_empty()) else {
+        if purged.is_empty() {
             return Ok(());
-        };
-        let rest = Some(REST_FACTOR * duration).filter(|&rest| REST_MIN <= rest);
-        state.rest_until =
-            state.rest_until.max(rest.map(|rest| Instant::now() + rest.min(REST_MAX)));
+        }
+        state.rest_after(duration);
+        let Some(notes) = &mut state.notes else { return Ok(()) };
         let mut changed = BTreeMap::<_, PurgedKeys>::new();
         for ((namespace, shard), (replica, marks)) in purged {
             // The purge has skipped some steps for a replica that was closed or sealed meanwhile.
@@ -191,5 +247,40 @@ impl Purges {
             delay: erasures.delay.clone(),
             blockers: erasures.copies.clone(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tombolo_core::{Actor, RegionId};
+
+    use super::*;
+
+    const NAMESPACE: NamespaceId = NamespaceId(7);
+
+    fn marks(cleared: u64, finished: u64) -> ErasureMarks {
+        let actor = Actor { region: RegionId(1), incarnation: 1 };
+        let upto = |seq| VersionVector::from_iter([(actor, seq)]);
+        ErasureMarks { cleared: upto(cleared), finished: upto(finished), ..ErasureMarks::default() }
+    }
+
+    #[test]
+    fn a_rest_delays_later_erasures_but_not_the_other_shards_and_steps_of_a_begun_one() {
+        // One shard has cleared erasure 2, and its purge has taken long.
+        let begun = BegunErasures::of([(NAMESPACE, &marks(2, 1))].into_iter());
+        let mut state = KeyPurges { begun, ..KeyPurges::default() };
+        state.rest_after(Duration::from_secs(14));
+        assert!(!state.is_resting());
+        state.rest_after(Duration::from_secs(17));
+        assert!(state.is_resting());
+
+        let is_due = |namespace, purged: ErasureMarks, applied: ErasureMarks| {
+            !purged.includes_purges_of(&state.begun.part_of(namespace, &applied))
+        };
+        assert!(is_due(NAMESPACE, marks(1, 1), marks(2, 1)), "another shard clears it");
+        assert!(is_due(NAMESPACE, marks(2, 1), marks(2, 2)), "the shard finishes it");
+        assert!(is_due(NAMESPACE, marks(2, 1), marks(3, 3)), "with a later erasure");
+        assert!(!is_due(NAMESPACE, marks(2, 2), marks(3, 3)), "only a later erasure");
+        assert!(!is_due(NamespaceId(8), marks(1, 1), marks(2, 2)), "another namespace");
     }
 }
