@@ -66,6 +66,7 @@ pub(crate) fn put(number: u64, keys: u64) -> Command {
         mutations: Vec::new(),
         extent: Default::default(),
         stamp: None,
+        erased_until: None,
     })
 }
 

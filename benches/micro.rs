@@ -186,6 +186,7 @@ fn elements(criterion: &mut Criterion) {
                 mutations,
                 extent: Default::default(),
                 stamp: None,
+                erased_until: None,
             };
             let payload =
                 ApplyPayload::Commands(encode_batch(1, 1, &[Command::Write(write).to_bytes()]));

@@ -630,6 +630,10 @@ pub struct PutRequest {
     /// as the concurrent writes of regions produce them. Has no effect below release level 3.
     #[prost(bool, tag = "30")]
     pub oversized: bool,
+    /// The client by which `history` and `undo` know this write, instead of that of `request_id`. Zero names none.
+    /// Ignored below release level 6.
+    #[prost(uint64, tag = "31")]
+    pub client_number: u64,
     #[prost(oneof = "put_request::Expiration", tags = "5, 6")]
     pub expiration: ::core::option::Option<put_request::Expiration>,
 }
@@ -677,6 +681,9 @@ pub struct DeleteRequest {
     pub session_token: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "6")]
     pub ack_regions: u32,
+    /// As in PutRequest.
+    #[prost(uint64, tag = "31")]
+    pub client_number: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteResponse {
@@ -779,6 +786,9 @@ pub struct MutateRequest {
     pub session_token: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "7")]
     pub ack_regions: u32,
+    /// As in PutRequest.
+    #[prost(uint64, tag = "31")]
+    pub client_number: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MutateResponse {
@@ -936,6 +946,9 @@ pub struct CommitRequest {
     /// As in PutRequest.
     #[prost(bool, tag = "30")]
     pub oversized: bool,
+    /// As in PutRequest.
+    #[prost(uint64, tag = "31")]
+    pub client_number: u64,
     /// Tells `tombolo undo` how to treat the commit. It has no other effect.
     #[prost(oneof = "commit_request::Purpose", tags = "8, 9, 10")]
     pub purpose: ::core::option::Option<commit_request::Purpose>,
@@ -17192,14 +17205,24 @@ pub mod erase_request {
         Expired(bool),
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EraseResponse {
-    /// Absent if the keys were too many for one call. Nothing is recorded then: repeat the request.
+    /// Absent if the keys were too many for one call. Repeat the request then.
     #[prost(message, optional, tag = "1")]
     pub erasure: ::core::option::Option<Erasure>,
     /// The keys that this call has deleted in this region.
     #[prost(uint64, tag = "2")]
     pub deleted_keys: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub copies: ::prost::alloc::vec::Vec<ErasureInCopy>,
+}
+/// The erasure of the same keys in a copy that a restore has created.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ErasureInCopy {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub erasure: ::core::option::Option<Erasure>,
 }
 /// The cluster keeps only a hash of the key or prefix.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -17222,6 +17245,10 @@ pub struct Erasure {
     /// Whether every region has finished, except fenced and removed ones.
     #[prost(bool, tag = "6")]
     pub finished: bool,
+    /// Whether a region wrote one of the keys after `erase_time`, but before the erasure had reached it. That write is kept,
+    /// and may repeat an erased value. Another erasure removes it.
+    #[prost(bool, tag = "7")]
+    pub written_again: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetErasureRequest {
@@ -17257,6 +17284,9 @@ pub struct RegionErasure {
     /// until then, all may.
     #[prost(message, optional, tag = "5")]
     pub clean_backups_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Whether this region is a cause of `Erasure.written_again`.
+    #[prost(bool, tag = "6")]
+    pub written_again: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LastBackup {
@@ -17329,8 +17359,8 @@ pub enum ErasureState {
     Unspecified = 0,
     /// The region's files may have the values.
     Running = 1,
-    /// The region has removed the values that it had, while another region is away. It keeps the deleted keys, with the
-    /// names of their fields and entries, and erases again when that region has returned.
+    /// The region has removed the values that it had, while another region, a sink or a continuous backup is away. It keeps
+    /// the deleted keys, with the names of their fields and entries, until that has returned.
     Cleared = 2,
     Finished = 3,
     /// The region is fenced or removed, and had not finished. A fenced one erases the values when it is added again.
@@ -17457,7 +17487,8 @@ pub mod erasure_service_client {
         /// Deletes the keys in this region, and records an erasure, which all regions then carry out. It also removes what
         /// other regions have written to the keys until now. Later writes are kept. Safe to repeat.
         ///
-        /// Also needs the grant to write the keys, and release level 5 in all regions.
+        /// It also erases the keys in the copies of the namespace that restores have created. It needs the grant to write the
+        /// keys in all of them, and release level 5 in all regions.
         pub async fn erase(
             &mut self,
             request: impl tonic::IntoRequest<super::EraseRequest>,
@@ -17547,7 +17578,8 @@ pub mod erasure_service_server {
         /// Deletes the keys in this region, and records an erasure, which all regions then carry out. It also removes what
         /// other regions have written to the keys until now. Later writes are kept. Safe to repeat.
         ///
-        /// Also needs the grant to write the keys, and release level 5 in all regions.
+        /// It also erases the keys in the copies of the namespace that restores have created. It needs the grant to write the
+        /// keys in all of them, and release level 5 in all regions.
         async fn erase(
             &self,
             request: tonic::Request<super::EraseRequest>,

@@ -1,14 +1,14 @@
 //! `erase`.
 
-pub(crate) mod copies;
 mod show;
 
 use std::{io::Write, time::Duration};
 
 use tombolo_client::{
     Admin,
-    proto::{ErasureState, GetErasureResponse, erase_request::Selection},
+    proto::{EraseResponse, ErasureState, GetErasureResponse, erase_request::Selection},
 };
+use tombolo_core::erasure::{self, COPY_LABEL};
 use tombolo_health::show::counted;
 
 use crate::{
@@ -25,7 +25,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Erases keys from the records, histories, ledgers, logs and files of every region
 ///
 /// It removes all that was written to the keys until now, also in a region that is away, and keeps
-/// later writes. It cannot be undone. The command waits until every region has finished, for an
+/// later writes. It fails if a region that was away has made such a write. It cannot be undone. The command waits until every region has finished, for an
 /// hour or --timeout, and names the backups that may still have the values. It also erases the keys in the
 /// copies of the namespace that `backup restore --as` has created.
 #[derive(Clone, Debug, clap::Args)]
@@ -91,7 +91,7 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
             &mut io.out,
         )?);
     }
-    let mut copies = copies::copies_of(&admin, namespace).await?;
+    let copies = copies_of(&admin, namespace).await?;
     if let Selection::Prefix(prefix) = &selection {
         if args.dry_run {
             delete_prefix::list(keys.delete_prefix(prefix.clone()), connection, io).await?;
@@ -110,17 +110,22 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
         );
         confirm_named(&effect, args.yes, "erased", io)?;
     }
-    let id = match &args.status {
-        Some(id) => id.clone(),
-        None => begin(&admin, (namespace, selection.clone()), &waiting, io).await?,
-    };
-    if args.status.is_some() {
-        for copy in copies.drain(..) {
-            let list = format!("tombolo erase --list -n {copy}");
-            writeln!(io.err, "the restored copy `{copy}` has erasures of its own: see `{list}`")?;
+    let (id, in_copies) = match &args.status {
+        Some(id) => {
+            for copy in copies {
+                let list = format!("tombolo erase --list -n {copy}");
+                writeln!(
+                    io.err,
+                    "the restored copy `{copy}` has erasures of its own: see `{list}`"
+                )?;
+            }
+            (id.clone(), Vec::new())
         }
-    }
-    let in_copies = copies::erase_in(&admin, copies, &selection, &waiting, io).await?;
+        None => {
+            let reply = begin(&admin, (namespace, selection), &waiting, io).await?;
+            ids_of(reply, &copies, io)?
+        }
+    };
     let status = loop {
         let status = admin.erasure_status(namespace, &id).await?;
         if args.no_wait {
@@ -132,17 +137,38 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
         }
     };
     show::status(&status, connection.format(io), io)?;
-    // A fenced region delays no other one, but it keeps the values until it returns.
-    let running = status.regions.iter().filter(|region| match region.state() {
-        ErasureState::Excluded => !region.waits_for.is_empty(),
-        state => state != ErasureState::Finished && !is_finished(&status),
-    });
-    let names = Vec::from_iter(running.map(|it| &*it.region)).join(", ");
     if args.no_wait {
         return Ok(());
     }
-    if is_finished(&status) && names.is_empty() {
-        return copies::wait_for(&admin, &in_copies, &waiting).await;
+    verdict(&status, &id, namespace)?;
+    for (copy, id) in in_copies {
+        let mut status = admin.erasure_status(&copy, &id).await?;
+        while !is_finished(&status) && waiting.next_poll().await {
+            status = admin.erasure_status(&copy, &id).await?;
+        }
+        verdict(&status, &id, &copy)?;
+    }
+    Ok(())
+}
+
+/// Fails unless the keys have left all regions.
+fn verdict(status: &GetErasureResponse, id: &str, namespace: &str) -> Result<(), Failure> {
+    let rewriters = status.regions.iter().filter(|region| region.written_again);
+    let rewriters = Vec::from_iter(rewriters.map(|region| &*region.region)).join(", ");
+    if !rewriters.is_empty() {
+        return Err(Failure::Unsafe(format!(
+            "an erased key of `{namespace}` was written again in {rewriters} before the erasure had arrived there; that \
+             value is kept, and may repeat erased data: read the keys, and repeat the erasure if they must go"
+        )));
+    }
+    // A fenced region delays no other one, but it keeps the values until it returns.
+    let running = status.regions.iter().filter(|region| match region.state() {
+        ErasureState::Excluded => !region.waits_for.is_empty(),
+        state => state != ErasureState::Finished && !is_finished(status),
+    });
+    let names = Vec::from_iter(running.map(|region| &*region.region)).join(", ");
+    if is_finished(status) && names.is_empty() {
+        return Ok(());
     }
     Err(Failure::Unreachable(format!(
         "the erasure has not finished in {names}, and continues: follow it with `tombolo erase --status {id} -n \
@@ -150,24 +176,62 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
     )))
 }
 
-/// Deletes the keys in the contacted region. Returns the id of the erasure.
+/// The names of the copies that restores have made of a namespace, as far as the user may list them.
+async fn copies_of(admin: &Admin, namespace: &str) -> Result<Vec<String>, Failure> {
+    let all = admin.list_namespaces().await?;
+    let Some(original) = all.iter().find(|listed| listed.name == namespace).map(|listed| listed.id)
+    else {
+        return Ok(Vec::new());
+    };
+    let others = all.into_iter().map(|listed| {
+        let label = listed.policy.and_then(|mut policy| policy.labels.remove(COPY_LABEL));
+        (listed.id, label, listed.name)
+    });
+    Ok(erasure::copies_of(original, others.collect()))
+}
+
+/// The id of the erasure, and each copy with the id of its own.
+fn ids_of(
+    reply: EraseResponse,
+    copies: &[String],
+    io: &mut Io,
+) -> Result<(String, Vec<(String, String)>), Failure> {
+    let mut in_copies = Vec::new();
+    for begun in reply.copies {
+        let (copy, id) = (begun.namespace, begun.erasure.unwrap_or_default().id);
+        writeln!(
+            io.err,
+            "namespace `{copy}` is a restored copy, so the keys are erased there, too"
+        )?;
+        writeln!(io.err, "follow it with `tombolo erase --status {id} -n {copy}`")?;
+        in_copies.push((copy, id));
+    }
+    match copies.iter().find(|&copy| in_copies.iter().all(|(erased, _)| erased != copy)) {
+        Some(copy) => Err(Failure::Other(format!(
+            "the node has not erased the keys in the restored copy `{copy}`: repeat the command with `-n {copy}`"
+        ))),
+        None => Ok((reply.erasure.unwrap_or_default().id, in_copies)),
+    }
+}
+
+/// Deletes the keys in the contacted region. The reply has an erasure.
 async fn begin(
     admin: &Admin,
     (namespace, selection): (&str, Selection),
     waiting: &Waiting,
     io: &mut Io,
-) -> Result<String, Failure> {
+) -> Result<EraseResponse, Failure> {
     let mut deleted = 0;
     loop {
         let reply = admin.erase(namespace, selection.clone()).await?;
         deleted += reply.deleted_keys;
         let keys = counted(deleted, "key");
-        if let Some(erasure) = reply.erasure {
+        if let Some(erasure) = &reply.erasure {
             match selection {
                 Selection::Expired(_) => writeln!(io.err, "erasure {} has begun", erasure.id)?,
                 _ => writeln!(io.err, "erasure {} has begun: deleted {keys}", erasure.id)?,
             }
-            return Ok(erasure.id);
+            return Ok(reply);
         }
         if waiting.time_left().is_zero() {
             let text = format!("deleted {keys}, but the erasure has not begun: repeat the command");

@@ -21,8 +21,8 @@ pub use self::{
     extent::Extent,
     key_limit::KeyLimit,
     maintain::{
-        ChangeRoster, Close, Collect, Compare, EraseRecords, Expire, LinkSetting, RemoveConflicts,
-        RemoveReviewed, ReviewConflict, Settle, SettleMerged, StartOver, Trim,
+        ChangeRoster, Close, Collect, Compare, EraseLogged, EraseRecords, Expire, LinkSetting,
+        RemoveConflicts, RemoveReviewed, ReviewConflict, Settle, SettleMerged, StartOver, Trim,
     },
     policy::{EraseDeleted, RecordPolicy, TakeStep},
     replicate::{
@@ -94,6 +94,8 @@ pub enum Command {
     /// Needs the release level [`KEY_ERASURES`](level::KEY_ERASURES) in all regions.
     EraseRecords(EraseRecords),
     ChangeIndexes(Box<ChangeIndexes>),
+    /// Needs the release level [`ERASED_LOGS`](level::ERASED_LOGS).
+    EraseLogged(EraseLogged),
 }
 
 /// The outcome of any command, as returned by the log. [`HasOutcome`] has the type for each
@@ -228,6 +230,7 @@ variants!(Command {
     STEP = Step(it),
     50 = EraseRecords(it),
     51 = ChangeIndexes(it),
+    52 = EraseLogged(it),
 } else kind => DecodeError::Version { what: "command", version: kind });
 
 impl Command {

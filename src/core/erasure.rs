@@ -4,6 +4,8 @@
 //! writes. `progress` has the steps.
 //!
 //! Invariants:
+//! * The region that begins an erasure deletes all values that it has, whatever their times are. A write that has seen
+//!   the erasure gets a later time (`recent`). So clocks decide only about writes that are concurrent with it.
 //! * An entry has only a hash of the key or prefix, because the catalog reaches all regions and their backups.
 //! * Each actor numbers its erasures of a namespace in ascending order, and the catalog replicates them in that order.
 //!   So a version vector names a set of erasures.
@@ -11,25 +13,37 @@
 //!
 //! Not here: the erasure of a whole namespace ([`crate::policy`]).
 
+mod copies;
+mod log;
 mod progress;
+mod recent;
 
 use std::{collections::BTreeMap, ops::Range};
 
 use bytes::Bytes;
 
-pub use self::progress::{ErasureMarks, ErasureProgress, NodeReport, ReplicaReport};
+pub use self::{
+    copies::{COPY_LABEL, copies_of, label_of},
+    log::Erased,
+    progress::{ErasureMarks, ErasureProgress, NodeReport, ReplicaReport},
+    recent::RecentErasures,
+};
 use crate::{
-    codec::{Codec, DecodeError, Reader, Writer, fields, variants},
+    codec::{Codec, DecodeError, Reader, Writer, variants},
     element::user_key,
     hlc::HybridTime,
-    id::{Actor, Dot, NamespaceId, RegionId},
+    id::{Actor, Dot, NamespaceId, RegionId, ShardId},
+    key_hash::shard_of_hash,
+    level,
     record::{Content, Record, Rule, Sibling},
+    split::ShardTree,
     typed::share_in,
 };
 
 const VERSION: u8 = 1;
 const PREFIX: &str = "{catalog}/erased/";
 const HASH_BYTES: usize = 16;
+const PLACE_SHIFT: u32 = u64::BITS - u16::BITS;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// What an erasure removes.
@@ -80,16 +94,65 @@ pub struct KeyErasure {
     pub id: Dot,
     pub time: HybridTime,
     pub selection: Selection,
+    /// The first bits of the hash that assigns its keys to shards, if all have the same. Needs release level 6.
+    pub place: Option<u16>,
 }
 
-fields!(KeyErasure { namespace, id, time, selection });
+impl Codec for KeyErasure {
+    const BYTES_MIN: usize = 13;
+
+    fn encode(&self, writer: &mut Writer) {
+        self.namespace.encode(writer);
+        self.id.encode(writer);
+        self.time.encode(writer);
+        self.selection.encode(writer);
+        self.place.iter().for_each(|place| place.encode(writer));
+    }
+
+    /// Nothing may follow it.
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let ((namespace, id), (time, selection)) = Codec::decode(reader)?;
+        let place = (reader.remaining() > 0).then(|| Codec::decode(reader)).transpose()?;
+        Ok(Self { namespace, id, time, selection, place })
+    }
+}
+
+/// What a shard can have of the keys of an erasure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reach {
+    Nothing,
+    /// What a split gives to both children: the change log, and prepared parts.
+    Inherited,
+    Owned,
+}
 
 impl KeyErasure {
+    /// The [`place`](Self::place) of the keys with this hash.
+    pub const fn place_of(hash: u64) -> u16 {
+        (hash >> PLACE_SHIFT) as u16
+    }
+
+    pub fn reach_in(&self, tree: ShardTree, shard: ShardId) -> Reach {
+        let Some(place) = self.place else { return Reach::Owned };
+        let first = u64::from(place) << PLACE_SHIFT;
+        let hashes = [first, first | u64::MAX >> u16::BITS];
+        let owns = |shard| {
+            tree.position(shard).is_none_or(|position| {
+                hashes.iter().any(|&hash| shard_of_hash(hash, position.count).0 == position.index)
+            })
+        };
+        match tree.lineage(shard).position(owns) {
+            Some(0) => Reach::Owned,
+            Some(_) => Reach::Inherited,
+            None => Reach::Nothing,
+        }
+    }
+
     /// The erasure that a region makes once a day for a namespace with a maximum time to live. Its number is the day,
     /// under an incarnation that no region has. It includes those of earlier days, whose entries are removed.
     pub fn daily(namespace: NamespaceId, region: RegionId, time: HybridTime) -> Self {
         let id = Dot { actor: Actor { region, incarnation: 0 }, seq: time.physical_ms() / DAY_MS };
-        Self { namespace, id, time, selection: Selection::Expired }
+        Self { namespace, id, time, selection: Selection::Expired, place: None }
     }
 
     /// Whether the erasures of this actor are [daily](Self::daily) ones.
@@ -137,7 +200,7 @@ fn keys_under(prefix: &str) -> Range<Bytes> {
 }
 
 /// Many erasures of one namespace. A lookup takes one hash, and one more for each length that a prefix has.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ErasureSet {
     namespace: NamespaceId,
     /// By the length of the prefix, or `None` for whole keys, and then by the hash.
@@ -171,7 +234,11 @@ impl ErasureSet {
 
     /// The time of the last erasure of any kind.
     pub fn last_time(&self) -> Option<HybridTime> {
-        self.times.values().flat_map(BTreeMap::values).copied().max().max(self.expired)
+        self.key_times().max().max(self.expired)
+    }
+
+    fn key_times(&self) -> impl Iterator<Item = HybridTime> {
+        self.times.values().flat_map(BTreeMap::values).copied()
     }
 
     /// The time of the last erasure of expired values.
@@ -200,12 +267,6 @@ impl ErasureSet {
         self.of_record(rule, key).is_some_and(is_covered) || self.has_expired(write)
     }
 
-    /// Whether the change log must be trimmed past a write. Its time does not matter for a key, because a region's
-    /// clock may have been ahead.
-    pub fn covers_logged(&self, rule: Rule, key: &Bytes, write: &Sibling) -> bool {
-        self.of_record(rule, key).is_some() || self.has_expired(write)
-    }
-
     /// The deletion of an expired element has its name, or its total.
     fn has_expired(&self, Sibling { content, time, .. }: &Sibling) -> bool {
         self.expired.is_some_and(|until| {
@@ -215,24 +276,28 @@ impl ErasureSet {
 }
 
 /// A restated field is as old as its value.
-fn written_at(held: &Sibling) -> HybridTime {
+pub fn written_at(held: &Sibling) -> HybridTime {
     if let Content::Restated { time, .. } = held.content { time } else { held.time }
 }
 
-/// The siblings of a record with a value that an erasure at the time `until` deletes.
+impl Content {
+    /// The deletion of a counter's share has its total.
+    const fn has_value(&self) -> bool {
+        self.is_present() || matches!(self, Self::CounterTombstone { .. })
+    }
+}
+
+/// The siblings of a record with a value that an erasure at the time `until` deletes, at a release `level`.
 ///
-/// A counter's share is a running total. If it continues a total that was deleted by then, it includes erased
-/// additions, and all of it goes.
-pub fn erased_siblings(record: &Record, until: HybridTime) -> Vec<Dot> {
+/// A counter's share is a running total. If it continues a total that was deleted by then, it stays with that
+/// deletion, so that the later additions still count. Below level 6, and in a bounded counter, all of it goes.
+pub fn erased_siblings(record: &Record, rule: Rule, until: HybridTime, level: u32) -> Vec<Dot> {
     if record.is_dead() {
         return Vec::new();
     }
-    let has_value = |held: &&Sibling| {
-        held.content.is_present() || matches!(held.content, Content::CounterTombstone { .. })
-    };
-    let old =
-        || record.siblings().iter().filter(has_value).filter(|held| written_at(held) <= until);
-    let is_share_erased = share_in(record).is_some_and(|share| {
+    let is_old = |held: &&Sibling| held.content.has_value() && written_at(held) <= until;
+    let old = || record.siblings().iter().filter(is_old);
+    let erased_share = share_in(record).filter(|share| {
         old().any(|held| match held.content {
             Content::Count { count, .. } | Content::CounterTombstone { count, .. } => {
                 count.since == share.count.since
@@ -240,7 +305,14 @@ pub fn erased_siblings(record: &Record, until: HybridTime) -> Vec<Dot> {
             _ => false,
         })
     });
-    if is_share_erased { record.superseded_by(None) } else { old().map(|held| held.dot).collect() }
+    let keeps_later_additions = level::ERASED_LOGS <= level && rule != Rule::Bounded;
+    match erased_share {
+        Some(share) if keeps_later_additions && old().all(|held| held.dot != share.dot) => {
+            Vec::new()
+        }
+        Some(_) => record.superseded_by(None),
+        None => old().map(|held| held.dot).collect(),
+    }
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ mod expire;
 pub mod format5;
 mod ingest;
 mod integrity;
+mod intent;
 mod locks;
 mod plan;
 mod policy;
@@ -89,6 +90,13 @@ fn run<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcome, S::Er
             // Changes that are not applied here must not be trimmed.
             let upto = trim.upto.meet(&state.frontier(trim.namespace));
             state.trim_changes(trim.namespace, &upto);
+        }
+        Command::EraseLogged(erase) => {
+            // A change that is appended later in the same run must stay whole.
+            let frontier = state.frontier(erase.namespace);
+            let mut erase = erase.clone();
+            erase.changes.retain(|(first, _)| frontier.covers(*first));
+            state.erase_logged(&erase);
         }
         Command::Close(close) => record_closed(state, close),
         Command::ChangeRoster(ChangeRoster(roster)) => {

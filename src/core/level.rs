@@ -156,6 +156,10 @@ pub const WHOLE_INDEXES: u32 = SIXTH;
 pub const STAND_INS: u32 = SIXTH;
 /// Under `lww`, a deletion with a context is logged even if the key has no value ([`crate::execute::seen`]).
 pub const LOGGED_DELETIONS: u32 = SIXTH;
+/// A change says what its request has asked for ([`crate::intent`]), and can name another client than the request's id.
+pub const INTENTS: u32 = SIXTH;
+/// An erasure rewrites the change log instead of trimming it, knows its shard, and keeps the writes that have seen it.
+pub const ERASED_LOGS: u32 = SIXTH;
 
 /// The code of the newest level that this version supports.
 pub const NEWEST: u32 = SIXTH;

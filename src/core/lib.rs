@@ -39,6 +39,7 @@ pub mod hlc;
 pub mod id;
 pub mod index;
 pub mod integrity;
+pub mod intent;
 pub mod key;
 pub mod key_hash;
 pub mod late;

@@ -50,6 +50,8 @@ pub struct MemoryState {
     pub staged: BTreeMap<(NamespaceId, Bytes), RecordDiff>,
     /// Change logs, by actor and first sequence number.
     pub changes: BTreeMap<(NamespaceId, Actor, u64), Change>,
+    /// What erasures have removed from those changes.
+    pub erased_changes: BTreeMap<(NamespaceId, Actor, u64), crate::erasure::Erased>,
     pub trimmed: BTreeMap<NamespaceId, VersionVector>,
     pub ledger: BTreeMap<(NamespaceId, LedgerId), LedgerEntry>,
     /// The marks of entries of the ledger.
@@ -76,6 +78,7 @@ impl MemoryState {
             .changes
             .range((namespace, MIN_ACTOR, 0)..)
             .take_while(|((held, _, _), _)| *held == namespace)
+            .filter(|(place, _)| !self.erased_changes.contains_key(place))
             .map(|(_, change)| change)
             .filter(|change| !frontier.covers(change.last()))
             .collect();
@@ -495,7 +498,9 @@ impl ShardState for MemoryState {
         actor: Actor,
         first_seq: u64,
     ) -> Result<Option<Bytes>, Infallible> {
-        Ok(self.changes.get(&(namespace, actor, first_seq)).map(Change::to_bytes))
+        let place = (namespace, actor, first_seq);
+        let whole = self.changes.get(&place).filter(|_| !self.erased_changes.contains_key(&place));
+        Ok(whole.map(Change::to_bytes))
     }
 
     fn parts(&self) -> &Parts {
@@ -604,6 +609,7 @@ impl ShardState for MemoryState {
         self.set_staging(namespace, None);
         self.records.retain(|(held, _), _| *held != namespace);
         self.changes.retain(|(held, ..), _| *held != namespace);
+        self.erased_changes.retain(|(held, ..), _| *held != namespace);
         self.ledger.retain(|(held, _), _| *held != namespace);
         self.annex.retain(|(held, _), _| *held != namespace);
         self.marks.retain(|(held, _), _| *held != namespace);
@@ -654,7 +660,22 @@ impl ShardState for MemoryState {
         }
         let is_gone = |change: &Change| trimmed.covers(change.last());
         self.changes.retain(|(held, ..), change| *held != namespace || !is_gone(change));
+        self.erased_changes.retain(|place, _| self.changes.contains_key(place));
         self.trimmed.insert(namespace, trimmed);
+    }
+
+    fn erase_logged(&mut self, command: &crate::command::EraseLogged) {
+        for (first, seqs) in &command.changes {
+            let place = (command.namespace, first.actor, first.seq);
+            let Some(change) = self.changes.get_mut(&place) else { continue };
+            change.erase(seqs, command.erased);
+            // The tags of a request depend on the writes.
+            if let Ok(decoded) = Change::from_bytes(change.to_bytes()) {
+                *change = decoded;
+            }
+            let erased = self.erased_changes.entry(place).or_insert(command.erased);
+            *erased = command.erased.max(*erased);
+        }
     }
 
     fn add_to_ledger(&mut self, namespace: NamespaceId, entry: LedgerEntry) {

@@ -29,7 +29,6 @@ pub use access::versions_of;
 pub use deletions::DeletedNamespace;
 pub use encryption::{Encrypted, has_required_encryption};
 pub use erasures::NamespaceErasures;
-pub(crate) use erasures::read_erasures;
 pub use homes::{Homes, Reporter};
 pub use levels::{Levels, wait_end};
 pub use policies::{CatalogPolicy, Policies, PolicyView};

@@ -175,6 +175,9 @@ impl Shard {
                 now = self.next_timestamp(deadline).await?;
             }
             step.stamp(self.actor(), now);
+            if let Step::Prepare { part, .. } | Step::Decide { part, .. } = &mut step {
+                part.write.erased_until = self.erased_until(&part.write, part.write.time);
+            }
             if self.is_sealed() {
                 return Err(self.split_error());
             }

@@ -2,6 +2,8 @@
 //!
 //! Not here: the later steps (`collect/erasure`).
 
+mod later;
+
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
@@ -15,6 +17,7 @@ use tombolo_core::{
 use tombolo_storage::{Quota, StorageError};
 use tombolo_tasks::blocking;
 
+pub(crate) use self::later::DeletionsAhead;
 use crate::{Consistency, error::ShardError, shard::Shard};
 
 /// The records of one command become one change. With the longest keys, it fits the smallest limit on log entries.

@@ -244,6 +244,7 @@ pub(crate) mod tests {
             mutations: vec![],
             extent: Default::default(),
             stamp: None,
+            erased_until: None,
         });
         let payload = ApplyPayload::Commands(encode_batch(level::FIRST, 0, &[write.to_bytes()]));
         let index = store.applied().map_or(1, |it| it.index + 1);

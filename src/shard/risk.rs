@@ -5,8 +5,8 @@ mod age;
 use std::time::Duration;
 
 use tombolo_core::{
-    Actor, Change, Dot, MemberState, NamespaceId, RegionId, Rule, VersionVector, policy::Stage,
-    split::owns,
+    Actor, Change, Dot, MemberState, NamespaceId, RegionId, Rule, VersionVector, erasure::Erased,
+    policy::Stage, split::owns,
 };
 
 pub(crate) use self::age::LagChecks;
@@ -82,11 +82,14 @@ impl Shard {
         let mut from_seq = replicated_seq.max(store.trimmed(namespace).get(actor)) + 1;
         let (mut oldest, mut foreign) = (Vec::new(), 0);
         for _ in 0..position.map_or(1, |_| CHILD_READS_MAX) {
-            let stored = store.changes(namespace, actor, from_seq, READ_BYTES_MAX)?;
+            let from = Dot { actor, seq: from_seq };
+            let stored =
+                store.changes_without(Some(Erased::Keys), namespace, from, READ_BYTES_MAX)?;
             let mut changes: Vec<_> = stored.into_iter().map(|stored| stored.decoded).collect();
             let Some(last) = changes.last().map(Change::last) else { break };
             from_seq = last.seq + 1;
             for change in &mut changes {
+                change.deltas.retain(|delta| !delta.is_erased());
                 let others = change
                     .deltas
                     .extract_if(.., |it| rule.is_some_and(|rule| !owns(position, rule, &it.key)));

@@ -83,6 +83,7 @@ pub(crate) struct Inner {
     pub(crate) scrubbing: tokio::sync::Mutex<()>,
     pub(crate) readings: Readings,
     pub(crate) in_place: Mutex<Marks>,
+    pub(crate) deletions_ahead: crate::erasure::DeletionsAhead,
     pub(crate) lag_checks: Mutex<LagChecks>,
     pub(crate) leases: LeaseState,
     pub(crate) lock_terms: LockTerms,
@@ -130,6 +131,7 @@ impl Shard {
             scrubbing: tokio::sync::Mutex::new(()),
             readings: Readings::default(),
             in_place: Mutex::default(),
+            deletions_ahead: Default::default(),
             lag_checks: Mutex::default(),
             leases: LeaseState::default(),
             lock_terms: LockTerms::default(),
@@ -154,6 +156,7 @@ impl Shard {
     pub(crate) fn inherit(&self, parent: &Self) {
         self.inner.lock_terms.inherit(&parent.inner.lock_terms);
         *self.inner.in_place.lock() = parent.inner.in_place.lock().clone();
+        *self.inner.deletions_ahead.write() = parent.inner.deletions_ahead.read().clone();
         self.expect_duplicates();
     }
 

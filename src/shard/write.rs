@@ -96,9 +96,14 @@ impl Shard {
                 time = self.next_timestamp(deadline).await?;
             }
             time = fixed_time.unwrap_or(time);
-            let bytes = match Bug::UncheckedWrite.is_on() {
-                true => Write { checks: Vec::new(), ..write.clone() }.to_command_bytes(actor, time),
-                false => write.to_command_bytes(actor, time),
+            // A write in place belongs to the value that it replaces.
+            let erased_until = fixed_time.map_or_else(|| self.erased_until(write, time), |_| None);
+            let bytes = if Bug::UncheckedWrite.is_on() {
+                Write { checks: Vec::new(), ..write.clone() }.to_command_bytes(actor, time)
+            } else if erased_until.is_some() {
+                Write { erased_until, ..write.clone() }.to_command_bytes(actor, time)
+            } else {
+                write.to_command_bytes(actor, time)
             };
             let (limiter, size) = (&self.inner.large_writes, bytes.len());
             let Some(permit) = awaited_permit.take().or_else(|| limiter.try_take(size)) else {
@@ -254,12 +259,14 @@ impl Shard {
         // A change with a timestamp too far ahead is applied, but does not advance the clock.
         self.observe_times(changes.iter().map(|change| (change.actor.region, change.time())));
         let arrivals = Arrivals::of(&changes);
+        let time = self.inner.clock.now();
+        self.note_deletions_ahead(namespace, &changes, time);
         let ingest = Ingest {
             namespace: namespace.id,
             rule: namespace.rule,
             local: self.actor(),
             source,
-            time: self.inner.clock.now(),
+            time,
             changes,
         };
         let ingested = self.propose_changes(ingest, deadline).await?;

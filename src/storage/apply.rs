@@ -13,6 +13,7 @@
 mod erase;
 mod format5;
 mod index;
+mod log;
 mod run;
 mod seal;
 mod tally;
@@ -220,6 +221,8 @@ struct Overlay {
     annex: BTreeMap<(NamespaceId, AnnexKey), Option<AnnexEntry>>,
     /// Changes that were appended to the change logs.
     appended: BTreeMap<(NamespaceId, Actor), AppendedChanges>,
+    /// The namespaces whose stored changes are to be rewritten.
+    log_erasures: BTreeMap<NamespaceId, log::LogErasures>,
 }
 
 struct ChangedRecord {

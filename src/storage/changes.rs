@@ -4,11 +4,12 @@ mod stored;
 
 use bytes::Bytes;
 use tombolo_core::{
-    Actor, Change, Dot, HybridTime, NamespaceId, VersionVector, format5, record::Delta,
+    Actor, Change, Content, Dot, HybridTime, NamespaceId, VersionVector, erasure::Erased, format5,
+    record::Delta,
 };
 
 use self::stored::HEADER_BYTES;
-pub(crate) use self::stored::{Logged, encode, is_chunk, join_chunks};
+pub(crate) use self::stored::{Logged, encode, encode_erased, is_chunk, join_chunks};
 use crate::{
     ShardStore, StorageError,
     layout::{self, Keys},
@@ -22,6 +23,8 @@ pub struct StoredChange {
     /// The encoded change, as written by `Change::to_bytes`.
     pub bytes: Bytes,
     pub decoded: Change,
+    /// What erasures have removed from it.
+    pub erased: Option<Erased>,
 }
 
 /// One actor's log at one moment, without its trimmed part.
@@ -138,27 +141,24 @@ impl Shard {
     }
 
     pub(crate) fn decode_change(&self, logged: Logged) -> Result<StoredChange, StorageError> {
-        let bytes = logged.encoded;
+        let erased = logged.erased();
+        let bytes = if erased.is_some() { logged.encoded.slice(1..) } else { logged.encoded };
         let invalid = |error| StorageError::value(self.id, "change", &error);
         if format5::is_change(&bytes) {
             let (decoded, _) = format5::decode_change(bytes).map_err(invalid)?;
-            return Ok(StoredChange { bytes: decoded.to_bytes(), decoded });
+            return Ok(StoredChange { bytes: decoded.to_bytes(), decoded, erased });
         }
         let decoded = Change::from_bytes(bytes.clone()).map_err(invalid)?;
-        Ok(StoredChange { bytes, decoded })
+        Ok(StoredChange { bytes, decoded, erased })
     }
 
-    /// Returns the changes after `trimmed` in the first pair of a log that has any, if that pair has earlier ones, too.
-    pub(crate) fn partly_trimmed_chunk(
+    /// Returns all changes of the first pair that has one from this dot on, including trimmed ones.
+    pub(crate) fn pair_from(
         &self,
         namespace: NamespaceId,
-        actor: Actor,
-        trimmed: u64,
+        from: Dot,
     ) -> Result<Vec<Logged>, StorageError> {
-        let mut log = Log { trimmed: 0, ..self.log(namespace, actor) };
-        let mut changes = log.seek_pair(trimmed + 1)?;
-        let count = changes.partition_point(|change| change.first_seq <= trimmed);
-        Ok(if count == 0 { Vec::new() } else { changes.split_off(count) })
+        Log { trimmed: 0, ..self.log(namespace, from.actor) }.seek_pair(from.seq)
     }
 
     /// Returns the number of bytes ever appended to a log; 0 if it is empty.
@@ -170,7 +170,7 @@ impl Shard {
         Ok(self.log(namespace, actor).last()?.map_or(0, |last| last.end))
     }
 
-    /// Returns the encoded change that starts at `first_seq`, if the log still has it.
+    /// Returns the encoded change that starts at `first_seq`, if the log still has all of it.
     pub(crate) fn logged(
         &self,
         namespace: NamespaceId,
@@ -178,7 +178,8 @@ impl Shard {
         first_seq: u64,
     ) -> Result<Option<Bytes>, StorageError> {
         let found = self.log(namespace, actor).at_or_after(first_seq)?;
-        let found = found.filter(|logged| logged.first_seq == first_seq);
+        let found =
+            found.filter(|logged| logged.first_seq == first_seq && logged.erased().is_none());
         found.map(|logged| Ok(self.decode_change(logged)?.bytes)).transpose()
     }
 
@@ -200,12 +201,26 @@ impl ShardStore {
     /// reached. Empty if `from_seq` is after the end.
     ///
     /// # Errors
-    /// [`StorageError::Trimmed`] if the log no longer has that change. The caller must repair.
+    /// [`StorageError::Trimmed`] if the log no longer has all of that change. The caller must repair.
     pub fn changes(
         &self,
         namespace: NamespaceId,
         actor: Actor,
         from_seq: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredChange>, StorageError> {
+        self.changes_without(None, namespace, Dot { actor, seq: from_seq }, max_bytes)
+    }
+
+    /// Like [`changes`](Self::changes), for a reader that can do without what erasures have removed.
+    ///
+    /// # Errors
+    /// [`StorageError::Trimmed`] also if the first change has lost more than that.
+    pub fn changes_without(
+        &self,
+        dispensable: Option<Erased>,
+        namespace: NamespaceId,
+        Dot { actor, seq: from_seq }: Dot,
         max_bytes: usize,
     ) -> Result<Vec<StoredChange>, StorageError> {
         let shard = &*self.inner;
@@ -218,7 +233,7 @@ impl ShardStore {
         let is_trimmed = !next.is_empty() || from_seq <= applied_seq;
         'pairs: while !next.is_empty() {
             for logged in next {
-                if logged.first_seq != expected {
+                if logged.first_seq != expected || dispensable < logged.erased() {
                     break 'pairs;
                 }
                 bytes += HEADER_BYTES + logged.encoded.len();
@@ -239,7 +254,7 @@ impl ShardStore {
     }
 
     /// Like [`changes`](Self::changes), but returns the writes from any dot on; none if the log no
-    /// longer has it.
+    /// longer has it. Some of them may be [erased](Delta::is_erased).
     ///
     /// # Errors
     /// If they cannot be read.
@@ -250,8 +265,8 @@ impl ShardStore {
         max_bytes: usize,
     ) -> Result<Vec<Delta>, StorageError> {
         let first = self.inner.change_at_or_before(namespace, from.actor, from.seq)?;
-        let first_seq = first.map_or(from.seq, |change| change.first_seq);
-        let changes = match self.changes(namespace, from.actor, first_seq, max_bytes) {
+        let first = first.map_or(from, |change| change.first());
+        let changes = match self.changes_without(Some(Erased::Keys), namespace, first, max_bytes) {
             Err(StorageError::Trimmed { .. }) => Vec::new(),
             changes => changes?,
         };
@@ -268,8 +283,12 @@ impl ShardStore {
         namespace: NamespaceId,
         dot: Dot,
     ) -> Result<Option<Delta>, StorageError> {
-        let change = self.inner.change_at_or_before(namespace, dot.actor, dot.seq)?;
-        Ok(change.and_then(|change| change.deltas.into_iter().find(|it| it.sibling.dot == dot)))
+        let Some(logged) = self.inner.log(namespace, dot.actor).at_or_before(dot.seq)? else {
+            return Ok(None);
+        };
+        let StoredChange { decoded, erased, .. } = self.inner.decode_change(logged)?;
+        let write = decoded.deltas.into_iter().find(|delta| delta.sibling.dot == dot);
+        Ok(write.filter(|write| erased.is_none() || write.sibling.content != Content::Tombstone))
     }
 
     /// Returns the time of the first change at or after `from_seq`; `None` if there is none. Its

@@ -1,15 +1,15 @@
 //! Searches for what erasures of keys cover ([`tombolo_core::erasure`]). An erasure has only the hash of its key, so
-//! each search reads all of a namespace's pairs of one kind.
+//! each search reads all of a namespace's pairs of one kind, unless the shard cannot have the keys.
 //!
 //! Not here: the removal (`tombolo-shard`), and the files (`purge`).
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use tombolo_core::{
     Dot, HybridTime, NamespaceId, Rule, VersionVector,
     annex::AnnexEntry,
-    erasure::{ErasureSet, erased_siblings},
+    erasure::{Erased, ErasureSet, Reach, erased_siblings},
     ledger::LedgerPosition,
 };
 
@@ -25,9 +25,38 @@ pub struct ErasureSearches {
     pub store: ShardStore,
     pub rule: Rule,
     pub erasures: Arc<ErasureSet>,
+    pub reach: Reach,
+    /// The release level at which the shard writes.
+    pub level: u32,
+}
+
+/// A record with a value, of a key that an erasure covers.
+pub struct CoveredRecord {
+    pub key: Bytes,
+    /// The time of that erasure.
+    pub until: HybridTime,
+    pub has_erased_value: bool,
+    /// The values that stay.
+    pub later: Vec<Dot>,
+}
+
+/// A change of the log, with the sequence numbers of its erased writes.
+#[derive(Clone)]
+pub struct ErasedChange {
+    pub first: Dot,
+    pub last: Dot,
+    pub seqs: Vec<u64>,
 }
 
 impl ErasureSearches {
+    fn range(&self, kind: Kind) -> Range<Vec<u8>> {
+        let needed = if kind == Kind::Change { Reach::Inherited } else { Reach::Owned };
+        if self.reach < needed {
+            return Range::default();
+        }
+        self.store.namespace_range(kind, self.erasures.namespace())
+    }
+
     /// `find` gets the key and the value of each pair.
     fn search<T>(
         &self,
@@ -37,20 +66,21 @@ impl ErasureSearches {
         + 'static,
     ) -> Search<T> {
         let erasures = Arc::clone(&self.erasures);
-        let range = self.store.namespace_range(kind, erasures.namespace());
-        Search::new(&self.store, range, move |shard, key, value| {
+        Search::new(&self.store, self.range(kind), move |shard, key, value| {
             Ok(find(&erasures, shard, key, value)?.map_or(Verdict::Keep, Verdict::Remove))
         })
     }
 
-    /// The keys of records with an erased value, each with the time of its erasure.
-    pub fn records(&self) -> Search<(Bytes, HybridTime)> {
-        let rule = self.rule;
+    pub fn records(&self) -> Search<CoveredRecord> {
+        let Self { rule, level, .. } = *self;
         self.search(Kind::Record, move |erasures, shard, key, value| {
             let key = Bytes::copy_from_slice(shard.user_key(key)?);
             let Some(until) = erasures.of_record(rule, &key) else { return Ok(None) };
-            let is_erased = !erased_siblings(&shard.decode_record(value)?, until).is_empty();
-            Ok(is_erased.then_some((key, until)))
+            let record = shard.decode_record(value)?;
+            let erased = erased_siblings(&record, rule, until, level);
+            let values = record.siblings().iter().filter(|held| held.content.is_present());
+            let later = values.map(|held| held.dot).filter(|dot| !erased.contains(dot)).collect();
+            Ok(Some(CoveredRecord { key, until, has_erased_value: !erased.is_empty(), later }))
         })
     }
 
@@ -103,21 +133,26 @@ impl ErasureSearches {
         })
     }
 
-    /// The last write of each change up to `frontier` that has to be trimmed.
-    pub fn changes(&self, frontier: VersionVector) -> Search<Dot> {
+    /// The changes up to `frontier` that lose something in this step.
+    pub fn changes(&self, step: Erased, frontier: VersionVector) -> Search<ErasedChange> {
         let (erasures, rule) = (Arc::clone(&self.erasures), self.rule);
-        let range = self.store.namespace_range(Kind::Change, erasures.namespace());
-        Search::new(&self.store, range, move |shard, key, value| {
+        Search::new(&self.store, self.range(Kind::Change), move |shard, key, value| {
             let (mut removed, mut kept) = (Vec::new(), 0);
+            let mut keys = Keys::new(shard.id);
             for logged in shard.changes_in(key, value)? {
                 let change = shard.decode_change(logged)?.decoded;
-                let mut deltas = change.deltas.iter();
-                if frontier.covers(change.last())
-                    && deltas.any(|delta| erasures.covers_logged(rule, &delta.key, &delta.sibling))
-                {
-                    removed.push(change.last());
-                } else {
+                let mut seqs = Vec::new();
+                for delta in change.deltas.iter().filter(|_| frontier.covers(change.last())) {
+                    let record =
+                        || shard.read_record(&mut keys, erasures.namespace(), &delta.key, false);
+                    if erasures.erases_logged(step, rule, delta, record)? {
+                        seqs.push(delta.sibling.dot.seq);
+                    }
+                }
+                if seqs.is_empty() {
                     kept += 1;
+                } else {
+                    removed.push(ErasedChange { first: change.first(), last: change.last(), seqs });
                 }
             }
             Ok(Verdict::Several { removed, kept })

@@ -94,7 +94,7 @@ pub use compaction::{Area, Compaction, Usage};
 pub use config::StoreConfig;
 pub use copy::{KeptCopy, ReadOnlyStore};
 pub use engine::{Store, disk_free_bytes};
-pub use erasure::ErasureSearches;
+pub use erasure::{CoveredRecord, ErasedChange, ErasureSearches};
 pub use error::StorageError;
 pub use findings::Finding;
 pub use format::{FORMAT_VERSION, NEWEST as NEWEST_FORMAT_VERSION, has_format_5};

@@ -19,11 +19,13 @@ use tombolo_core::{
     Rule, ShardId, ShardState, VersionVector,
     annex::{AnnexEntry, AnnexKey},
     command::{
-        Check, Close, Collect, Condition, EraseDeleted, Expire, Ingest, LinkSetting, Operation,
-        RecordPolicy, RemoveConflicts, RemoveReviewed, RequestResult, ReviewConflict, Settle,
-        StartOver, TakeStep, Trim, Write,
+        Check, Close, Collect, Condition, EraseDeleted, EraseLogged, Expire, Ingest, LinkSetting,
+        Operation, RecordPolicy, RemoveConflicts, RemoveReviewed, RequestResult, ReviewConflict,
+        Settle, StartOver, TakeStep, Trim, Write,
     },
-    encode_batch, execute,
+    encode_batch,
+    erasure::Erased,
+    execute,
     ledger::{Cause, LedgerEntry, LedgerHead, Mark, MarkChange, Review, ReviewOutcome},
     level,
     members::{Member, MemberState},
@@ -158,6 +160,7 @@ pub(crate) fn write(wall: u64, operations: Vec<Operation>) -> Write {
         mutations: Vec::new(),
         extent: Default::default(),
         stamp: None,
+        erased_until: None,
     }
 }
 
@@ -357,9 +360,13 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
                 let trimmed = state.trimmed.get(&namespace).map_or(0, |it| it.get(actor));
                 assert!(trimmed < layout::change_seq(key).unwrap(), "a trimmed pair is left");
                 for logged in inner.changes_in(key, &value).unwrap() {
-                    let change = Change::from_bytes(logged.encoded).unwrap();
+                    let erased = logged.erased();
+                    let encoded = logged.encoded.slice(usize::from(erased.is_some())..);
+                    let change = Change::from_bytes(encoded).unwrap();
                     assert_eq!(change.first_seq, logged.first_seq);
                     if trimmed < change.first_seq {
+                        let place = (namespace, actor, change.first_seq);
+                        state.erased_changes.extend(erased.map(|erased| (place, erased)));
                         let before =
                             state.changes.insert((namespace, actor, change.first_seq), change);
                         assert_eq!(before, None, "a change is stored twice");
@@ -541,6 +548,8 @@ pub(crate) enum Event {
     Activate,
     /// Closes the incarnation of the other region.
     Close { sibling: bool },
+    /// Erases the last write of a change in the log.
+    EraseLogged { index: prop::sample::Index, erased: Erased },
     /// Dismisses a value that was kept for review.
     RemoveReviewed,
     /// One command of a repair from the other region, after all previous ones.
@@ -593,6 +602,8 @@ pub(crate) fn events() -> impl Strategy<Value = Vec<Vec<Event>>> {
         3 => Just(Event::Activate),
         1 => any::<bool>().prop_map(|sibling| Event::Close { sibling }),
         1 => Just(Event::RemoveReviewed),
+        2 => (any::<prop::sample::Index>(), prop_oneof![Just(Erased::Values), Just(Erased::Keys)])
+            .prop_map(|(index, erased)| Event::EraseLogged { index, erased }),
         2 => (any::<bool>(), any::<prop::sample::Index>())
             .prop_map(|(sibling, index)| Event::Repair { sibling, index }),
         2 => (any::<bool>(), prop::bool::weighted(0.6))
@@ -791,6 +802,12 @@ impl World {
                 let (namespace, members) = (namespace(*sibling), self.local.members.clone());
                 Command::Close(Close { namespace, members, ended: vec![REMOTE] })
             }
+            Event::EraseLogged { index, erased } => {
+                let log = &self.local.changes;
+                let (&(namespace, ..), change) = log.iter().nth(index.index(log.len().max(1)))?;
+                let changes = vec![(change.first(), vec![change.last().seq])];
+                Command::EraseLogged(EraseLogged { namespace, erased: *erased, changes })
+            }
             Event::RemoveReviewed => {
                 let (namespace, key, dot) = self.local.review.keys().next()?.clone();
                 let writes = vec![(key, dot)];
@@ -913,7 +930,10 @@ pub(crate) fn assert_caches_match(shard: &ShardStore, state: &MemoryState) {
         assert_eq!(pinned.frontier(), &state.frontier(namespace));
         let logged = state.changes.iter().filter(|((it, ..), _)| *it == namespace);
         let sizes = logged.map(|(_, change)| 9 + change.to_bytes().len() as u64);
-        assert_eq!(shard.change_log_bytes(namespace).unwrap(), sizes.sum::<u64>());
+        // An erased change keeps its place in the log's count of bytes.
+        if state.erased_changes.keys().all(|(id, ..)| *id != namespace) {
+            assert_eq!(shard.change_log_bytes(namespace).unwrap(), sizes.sum::<u64>());
+        }
         let live: Vec<_> = seen.into_iter().filter(|(_, record)| !record.is_dead()).collect();
         for reverse in [false, true] {
             let range = ScanRange { reverse, ..ScanRange::default() };
@@ -925,11 +945,13 @@ pub(crate) fn assert_caches_match(shard: &ShardStore, state: &MemoryState) {
         }
     }
     for (&(namespace, actor, seq), change) in &state.changes {
-        let stored = shard.changes(namespace, actor, seq, 1).unwrap();
-        assert_eq!(&stored[0].decoded, change);
+        let erased = state.erased_changes.get(&(namespace, actor, seq)).copied();
+        let stored = shard.changes_without(erased, namespace, change.first(), 1).unwrap();
+        assert_eq!((&stored[0].decoded, stored[0].erased), (change, erased));
+        assert_eq!(shard.changes(namespace, actor, seq, 1).is_ok(), erased.is_none());
         assert!(!shard.trimmed(namespace).covers(change.last()));
         let written = shard.logged_write(namespace, change.last()).unwrap();
-        assert_eq!(written.as_ref(), change.deltas.last());
+        assert_eq!(written.as_ref(), change.deltas.last().filter(|_| erased.is_none()));
     }
     for request in (0..3).flat_map(|client| (0..6).map(move |number| request_id(client, number))) {
         assert_eq!(shard.request_result(request).unwrap().as_ref(), state.requests.get(&request));

@@ -358,6 +358,7 @@ async fn a_backup_waits_for_the_part_of_a_commit_whose_coordinator_is_lost() {
         mutations: Vec::new(),
         extent: Extent::Normal,
         stamp: None,
+        erased_until: None,
     };
     let parts = Part::divide(&write, RequestId { client: 1, number: 1 }, time, &map);
     let [part, decider] = <[Part; 2]>::try_from(parts).unwrap().map(Box::new);

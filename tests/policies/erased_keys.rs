@@ -104,13 +104,59 @@ async fn a_region_that_was_away_erases_its_earlier_writes_and_later_ones_stay() 
     assert!(!secrets.are_in(&world, "us") && secrets.are_in(&world, "eu"));
 
     world.heal();
-    assert!(wait_for(&us, ("default", &id), &[Finished; 2]).await.erasure.unwrap().finished);
+    let status = wait_for(&us, ("default", &id), &[Finished; 2]).await;
+    assert!(status.erasure.unwrap().finished);
+    assert_eq!([0, 1].map(|index| status.regions[index].written_again), [false, true]);
+    let status = format!("erase --status {id}");
+    world.cluster.command("us", &status).await.fails(4, "was written again in eu");
     for (region, client) in [("us", &us), ("eu", &eu)] {
         assert!(!secrets.are_in(&world, region), "{region}");
         let keys = keys_of(client, "default").await;
         assert_eq!(keys, ["ada/new", "ada/street", "bob/street"]);
         assert_eq!(conflicts(client, "default").await, ["bob/street"]);
         assert!(client.namespace("default").history("ada/photo").await.unwrap().writes.is_empty());
+    }
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_that_have_seen_an_erasure_from_a_clock_that_is_ahead_are_kept() {
+    let world = World::start_with(&PAIR, |_| {}).await;
+    world.cluster.wait_for_newest_level().await;
+    world.create("people", pb::Rule::Siblings, held_by_all()).await;
+    let (us, eu, mut secrets) = (world.client("us"), world.client("eu"), Secrets::default());
+    let (here, there) = (us.namespace("people"), eu.namespace("people"));
+    let set_clock = |ms| world.cluster.nodes[0].running().shards().clock().set_offset_ms(ms);
+    set_clock(3_600_000);
+    there.put("ada/street", secrets.next()).ack_regions(1).await.unwrap();
+    here.put("ada/photo", secrets.next()).ack_regions(1).await.unwrap();
+    let id = erase(&us, "people", prefix("ada/")).await;
+    wait_until("eu has the deletion", async || {
+        !keys_of(&eu, "people").await.contains(&"ada/street".into())
+    })
+    .await;
+    there.put("ada/street", "after the deletion").await.unwrap();
+    wait_until("eu has the entry", async || eu.admin().erasure_status("people", &id).await.is_ok())
+        .await;
+    there.put("ada/new", "after the entry").await.unwrap();
+    let others = world
+        .cluster
+        .data_shards()
+        .into_iter()
+        .flat_map(|shard| world.cluster.keys_in(shard, "bob/", 1));
+    let commit =
+        others.fold(there.commit().put("ada/part", "v"), |commit, key| commit.put(key, "v"));
+    commit.await.unwrap();
+    set_clock(0);
+    here.put("ada/photo", "after the correction").await.unwrap();
+
+    wait_for(&us, ("people", &id), &[ErasureState::Finished; 2]).await;
+    for (region, client) in [("us", &us), ("eu", &eu)] {
+        assert!(!secrets.are_in(&world, region), "{region}");
+        assert_eq!(
+            keys_of(client, "people").await[..4],
+            ["ada/new", "ada/part", "ada/photo", "ada/street"]
+        );
     }
     world.stop().await;
 }
@@ -435,7 +481,6 @@ async fn a_registered_reader_gets_the_deletion_after_a_split_and_the_erasure_wai
     world.cluster.wait_for_newest_level().await;
     let us = world.client("us");
     let people = us.namespace("default");
-    people.put("ada", "Paris").await.unwrap();
     let mut stream = people.watch().stream();
     let token = stream.next().await.unwrap().map(|_| stream.token().clone()).unwrap();
     drop(stream);
@@ -447,18 +492,23 @@ async fn a_registered_reader_gets_the_deletion_after_a_split_and_the_erasure_wai
         us.admin().keep_changes(request).await.unwrap();
     };
     keep(false).await;
+    let mut secrets = Secrets::default();
+    people.put("ada", secrets.next()).await.unwrap();
     let shards = 2 * us.cluster().await.unwrap().shard_count;
     let split = format!("ctl shards split {shards} --wait --yes");
     world.cluster.command("us", &split).await.succeeds();
     let id = erase(&us, "default", Selection::Key("ada".into())).await;
     // Four times as long as an erasure waits for other watchers.
     tokio::time::sleep(Duration::from_secs(60)).await;
-    let status = wait_for(&us, ("default", &id), &[ErasureState::Running]).await;
+    let status = wait_for(&us, ("default", &id), &[ErasureState::Cleared]).await;
+    assert!(!secrets.are_in(&world, "us"));
     assert!(status.regions[0].waits_for[0].contains("every sink"), "{status:?}");
     let mut stream = people.watch().resume(token.clone()).stream();
     loop {
         match stream.next().await.unwrap().unwrap().event {
-            WatchEvent::Change(change) => break assert_eq!(change.key, "ada"),
+            WatchEvent::Change(change) => {
+                break assert_eq!((change.value(), &change.key[..]), (None, &b"ada"[..]));
+            }
             WatchEvent::Reset { .. } => panic!("the log was trimmed"),
             _ => {}
         }
@@ -466,4 +516,56 @@ async fn a_registered_reader_gets_the_deletion_after_a_split_and_the_erasure_wai
     keep(true).await;
     wait_for(&us, ("default", &id), &[ErasureState::Finished]).await;
     world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_keys_keep_their_history_and_a_watcher_that_has_missed_the_deletion_is_reset() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    cluster.wait_for_newest_level().await;
+    let (us, ada) = (cluster.client("us").await, marker());
+    let keys = us.namespace("default");
+    let mut stream = keys.watch().stream();
+    let token = stream.next().await.unwrap().map(|_| stream.token().clone()).unwrap();
+    drop(stream);
+    keys.put("bob", "first").await.unwrap();
+    keys.commit().put(ada.clone(), "secret").put("bob", "second").await.unwrap();
+    keys.put("bob", "third").await.unwrap();
+    let id = erase(&us, "default", Selection::Key(ada.clone().into())).await;
+    wait_for(&us, ("default", &id), &[ErasureState::Finished]).await;
+
+    assert!(cluster.nodes[0].files_with(&[&ada[6..]]).is_empty());
+    assert_eq!(keys.history("bob").await.unwrap().writes.len(), 3);
+    let mut stream = keys.watch().resume(token).stream();
+    loop {
+        match stream.next().await.unwrap().unwrap().event {
+            WatchEvent::Change(change) => assert_eq!(change.value().unwrap(), "first"),
+            WatchEvent::Reset { .. } => break,
+            _ => {}
+        }
+    }
+    drop(stream);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_call_erases_the_restored_copies_or_nothing() {
+    let mut cluster = Cluster::start(&[("us", 1)], 1).await;
+    cluster.wait_for_newest_level().await;
+    let (us, place) = (cluster.client("us").await, tempfile::tempdir().unwrap());
+    us.namespace("default").put("ada", "v").await.unwrap();
+    cluster.command("us", "backup create").arg(place.path()).await.succeeds();
+    cluster.command("us", "backup restore -n default --as old").arg(place.path()).await.succeeds();
+    let (write, operate) = (|name| grant(Verb::Write, name, ""), || grant(Verb::Operate, "", ""));
+    let (_, narrow) = create_user(&us, "narrow", vec![write("default"), operate()]).await;
+    let (_, wide) = create_user(&us, "wide", vec![write("default"), write("old"), operate()]).await;
+    protect(&mut cluster).await;
+    let ada = || Selection::Key("ada".into());
+
+    let refused =
+        connect(&cluster, "us", &narrow).await.admin().erase("default", ada()).await.unwrap_err();
+    assert_reason(&refused, "PERMISSION_DENIED");
+    assert!(refused.to_string().contains("a restored copy of `default`"), "{refused}");
+    let reply = connect(&cluster, "us", &wide).await.admin().erase("default", ada()).await.unwrap();
+    assert_eq!((reply.deleted_keys, &*reply.copies[0].namespace), (2, "old"));
+    cluster.stop().await;
 }

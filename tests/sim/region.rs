@@ -290,6 +290,10 @@ impl ShardState for Data {
         self.memory.trim_changes(namespace, upto);
     }
 
+    fn erase_logged(&mut self, command: &tombolo_core::command::EraseLogged) {
+        self.memory.erase_logged(command);
+    }
+
     fn add_to_ledger(&mut self, namespace: NamespaceId, entry: LedgerEntry) {
         self.memory.add_to_ledger(namespace, entry);
     }

@@ -543,6 +543,7 @@ impl World {
             mutations,
             extent: Default::default(),
             stamp: None,
+            erased_until: None,
         };
         self.requests.push(write.clone());
         self.propose(at, Command::Write(write), Waiter::Client);
@@ -733,6 +734,7 @@ impl World {
             | Command::TakeStep(_)
             | Command::EraseDeleted(_)
             | Command::EraseRecords(_)
+            | Command::EraseLogged(_)
             | Command::Compare(_)
             | Command::Regain(_)
             | Command::BeginChild(_)

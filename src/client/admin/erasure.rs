@@ -23,6 +23,8 @@ pub struct Erasure {
     pub kind: v1::ErasureKind,
     /// Whether every region has finished, except fenced and removed ones.
     pub finished: bool,
+    /// Whether a region has kept a later write that it made before the erasure had reached it.
+    pub written_again: bool,
     namespace: NamespaceId,
     selection: Selection,
 }
@@ -59,7 +61,8 @@ impl Erasures {
 
     fn add(&mut self, erasure: v1::Erasure) -> Result<()> {
         let (kind, namespace) = (erasure.kind(), self.set.namespace());
-        let v1::Erasure { id, erase_time, hash, prefix_bytes, finished, .. } = erasure;
+        let v1::Erasure { id, erase_time, hash, prefix_bytes, finished, written_again, .. } =
+            erasure;
         let selection = match kind {
             v1::ErasureKind::Key => Selection::Key(hash),
             v1::ErasureKind::Prefix => Selection::Prefix(prefix_bytes as usize, hash),
@@ -81,6 +84,7 @@ impl Erasures {
             time: system_time(time),
             kind,
             finished,
+            written_again,
             namespace,
             selection,
         });
@@ -93,8 +97,8 @@ fn system_time(time: HybridTime) -> SystemTime {
 }
 
 impl Admin {
-    /// Deletes keys in the contacted region, and has all regions erase their values. If the reply has no erasure, the
-    /// keys were too many for one call: call again.
+    /// Deletes keys in the contacted region, and has all regions erase their values, also in the namespace's restored
+    /// copies. If the reply has no erasure, the keys were too many for one call: call again.
     ///
     /// # Errors
     /// As any write; the reason is `UPGRADE_NEEDED` below release level 5. Safe to repeat.

@@ -23,6 +23,10 @@ const fn state_name(state: ErasureState) -> &'static str {
     }
 }
 
+fn marked(state: &str, written_again: bool) -> String {
+    if written_again { format!("{state}, written again") } else { state.to_owned() }
+}
+
 const fn kind_name(kind: ErasureKind) -> &'static str {
     match kind {
         ErasureKind::Unspecified => "unknown",
@@ -73,6 +77,7 @@ pub(super) fn status(status: &GetErasureResponse, format: Format, io: &mut Io) -
             "kind": kind_name(erasure.kind()),
             "eraseTime": show_timestamp(erasure.erase_time),
             "finished": erasure.finished,
+            "writtenAgain": erasure.written_again,
             "regions": Vec::from_iter(status.regions.iter().map(region_json)),
             "notConfirmed": status.not_confirmed,
         });
@@ -80,7 +85,12 @@ pub(super) fn status(status: &GetErasureResponse, format: Format, io: &mut Io) -
     }
     let row = |it: &RegionErasure| {
         let waits = if it.waits_for.is_empty() { "-".to_owned() } else { it.waits_for.join("; ") };
-        [erasure.id.clone(), it.region.clone(), state_name(it.state()).to_owned(), waits]
+        [
+            erasure.id.clone(),
+            it.region.clone(),
+            marked(state_name(it.state()), it.written_again),
+            waits,
+        ]
     };
     table(
         &mut io.out,
@@ -106,6 +116,7 @@ fn region_json(region: &RegionErasure) -> Value {
         "region": region.region,
         "state": state_name(region.state()),
         "waitsFor": region.waits_for,
+        "writtenAgain": region.written_again,
         "cleanBackupsTime": region.clean_backups_time.map(|time| show_timestamp(Some(time))),
         "lastBackup": last_backup,
     })
@@ -116,13 +127,18 @@ pub(super) fn list(erasures: &Erasures, format: Format, out: &mut dyn Write) -> 
     if format.is_json() {
         let object = |it: &Erasure| {
             let (kind, time) = (kind_name(it.kind), show_instant(it.time));
-            json!({ "id": it.id, "kind": kind, "eraseTime": time, "finished": it.finished })
+            json!({ "id": it.id, "kind": kind, "eraseTime": time, "finished": it.finished, "writtenAgain": it.written_again })
         };
         return json_list(out, format, "erasures", erasures.map(object));
     }
     let row = |it: &Erasure| {
         let state = if it.finished { "finished" } else { "running" };
-        [it.id.clone(), kind_name(it.kind).to_owned(), show_instant(it.time), state.to_owned()]
+        [
+            it.id.clone(),
+            kind_name(it.kind).to_owned(),
+            show_instant(it.time),
+            marked(state, it.written_again),
+        ]
     };
     table(out, ["ERASURE", "KIND", "TIME", "STATE"], erasures.map(row))
 }

@@ -26,6 +26,7 @@ impl CatalogWriter {
         &self,
         namespace: NamespaceId,
         (selection, time): (Selection, HybridTime),
+        place: Option<u16>,
         deadline: Instant,
     ) -> Result<KeyErasure, CatalogError> {
         let catalog = self.shards.catalog_shard();
@@ -34,7 +35,9 @@ impl CatalogWriter {
         self.shards.reload_catalog()?;
         let (view, actor) = (self.shards.topology().policies.current(), catalog.actor());
         let last = view.key_erasures.get(&namespace).map_or(0, |it| it.made.get(actor));
-        let erasure = KeyErasure { namespace, id: Dot { actor, seq: last + 1 }, time, selection };
+        let id = Dot { actor, seq: last + 1 };
+        let place = place.filter(|_| level::ERASED_LOGS <= self.shards.topology().written_level());
+        let erasure = KeyErasure { namespace, id, time, selection, place };
         let key = KeyErasure::catalog_key(namespace, erasure.id);
         let (checks, operations) =
             (vec![unchanged(&key, None)], vec![put(key, erasure.to_bytes())]);

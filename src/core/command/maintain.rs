@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::{
     codec::fields,
+    erasure::Erased,
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId},
     ledger::{LedgerPosition, MarkChange},
@@ -58,6 +59,15 @@ pub struct EraseRecords {
     pub time: HybridTime,
     /// The key of each record, and the time after which its values are kept.
     pub records: Vec<(Bytes, HybridTime)>,
+}
+
+/// Removes the values or the keys of writes from the change log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EraseLogged {
+    pub namespace: NamespaceId,
+    pub erased: Erased,
+    /// The first dot of each change, and the sequence numbers of its erased writes.
+    pub changes: Vec<(Dot, Vec<u64>)>,
 }
 
 /// Resolves conflicts whose deadline has passed: the latest value is kept, and the ledger records
@@ -161,6 +171,7 @@ pub struct LinkSetting {
 fields!(Trim { namespace, upto });
 fields!(Collect { namespace, stable, members, keys });
 fields!(Expire { namespace, rule, actor, time, values });
+fields!(EraseLogged { namespace, erased, changes });
 fields!(EraseRecords { namespace, rule, actor, time, records });
 fields!(Settle { namespace, rule, actor, time, keys });
 fields!(SettleMerged { namespace, actor, time, version, key, inputs, value });

@@ -76,6 +76,7 @@ fn any_write() -> impl Strategy<Value = Write> {
                 mutations,
                 extent: Default::default(),
                 stamp: None,
+                erased_until: None,
             }
         })
 }

@@ -42,6 +42,9 @@ pub struct Write {
     pub extent: Extent,
     /// Absent if it would have only default values.
     pub stamp: Option<Box<Stamp>>,
+    /// The time of an erasure of its keys that is ahead of the leader's clock. The new values get later times. Needs
+    /// [`crate::level::ERASED_LOGS`].
+    pub erased_until: Option<HybridTime>,
 }
 
 /// A condition on one key.
@@ -144,6 +147,8 @@ pub struct FailedCheck {
 const EXTENDED: u8 = 0xff;
 /// Marks a stamp directly before the rule.
 const STAMPED: u8 = 0xfe;
+/// Marks the time of an erasure, before the stamp.
+const AFTER_ERASURE: u8 = 0xfd;
 
 impl Codec for Write {
     const BYTES_MIN: usize = 8;
@@ -158,6 +163,8 @@ impl Codec for Write {
         if is_extended && extent == Extent::Normal {
             return Err(reader.invalid(0));
         }
+        let erased_until =
+            reader.skip_if(AFTER_ERASURE).then(|| Codec::decode(reader)).transpose()?;
         let stamp = reader.skip_if(STAMPED).then(|| Codec::decode(reader)).transpose()?;
         let ((rule, actor), (time, request)) = Codec::decode(reader)?;
         let (checks, (operations, mutations)) = Codec::decode(reader)?;
@@ -172,6 +179,7 @@ impl Codec for Write {
             mutations,
             extent,
             stamp,
+            erased_until,
         })
     }
 }
@@ -271,6 +279,7 @@ impl Write {
             mutations: Vec::new(),
             extent: Extent::Normal,
             stamp: None,
+            erased_until: None,
         }
     }
 
@@ -375,11 +384,16 @@ impl Write {
             mutations,
             extent,
             stamp,
+            erased_until,
         } = self;
         namespace.encode(writer);
         if *extent != Extent::Normal {
             writer.u8(EXTENDED);
             extent.encode(writer);
+        }
+        if let Some(time) = erased_until {
+            writer.u8(AFTER_ERASURE);
+            time.encode(writer);
         }
         if let Some(stamp) = stamp {
             writer.u8(STAMPED);

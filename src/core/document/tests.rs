@@ -106,6 +106,7 @@ impl Region {
             mutations,
             extent: Default::default(),
             stamp: None,
+            erased_until: None,
         };
         let command = Command::from_bytes(Command::Write(write).to_bytes()).unwrap();
         match execute(&mut self.state, &command) {

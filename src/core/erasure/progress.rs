@@ -3,13 +3,16 @@
 //! | mark | in a shard | in a region |
 //! |---|---|---|
 //! | deleted | It has deleted the values, and every holder has applied all that it had then. | all of its shards |
-//! | cleared | It has also removed the copies that it had. Tombstones stay, and other regions may still send values. | all of its nodes have purged their files |
+//! | cleared | It has also removed the copies that it had. The keys stay, and other regions may still send values. | all of its nodes have purged their files |
 //! | finished | It has cleared again after every holder had deleted, and has dropped the tombstones. | the same |
 //!
 //! When every holder has deleted, each has received the others' erased values, so none can arrive later. A shard
-//! clears without finishing only while a holder is away.
+//! clears without finishing only while a holder or a registered reader is away.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use bytes::Bytes;
 
@@ -17,12 +20,16 @@ use super::keys_under;
 use crate::{
     codec::{Codec, DecodeError, Reader, Writer, fields},
     hlc::HybridTime,
-    id::{NamespaceId, NodeId, RegionId, ShardId},
+    id::{Dot, NamespaceId, NodeId, RegionId, ShardId},
     roster::Roster,
     vector::VersionVector,
 };
 
 const VERSION: u8 = 1;
+/// So many erasures are remembered as rewritten.
+const REWRITTEN_MAX: usize = 1000;
+/// Added to the incarnation if rewritten erasures follow the marks.
+const HAS_REWRITTEN: u64 = 1 << u32::BITS;
 pub(super) const PREFIX: &str = "{catalog}/erasing/";
 
 /// The erasures that have reached each step.
@@ -34,9 +41,40 @@ pub struct ErasureMarks {
     /// Includes the finished ones.
     pub cleared: VersionVector,
     pub finished: VersionVector,
+    /// The erasures whose keys the region had written again before it heard of them. Those values stay, and may repeat
+    /// erased ones. Needs release level 6.
+    pub rewritten: BTreeSet<Dot>,
 }
 
-fields!(ErasureMarks { incarnation, deleted, cleared, finished });
+impl Codec for ErasureMarks {
+    const BYTES_MIN: usize = 4;
+
+    fn encode(&self, writer: &mut Writer) {
+        let flag = if self.rewritten.is_empty() { 0 } else { HAS_REWRITTEN };
+        writer.varint(u64::from(self.incarnation) | flag);
+        self.deleted.encode(writer);
+        self.cleared.encode(writer);
+        self.finished.encode(writer);
+        if flag != 0 {
+            self.rewritten.encode(writer);
+        }
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let head = reader.varint()?;
+        let incarnation = u32::try_from(head & !HAS_REWRITTEN).map_err(|_| reader.invalid(head))?;
+        let (deleted, (cleared, finished)) = Codec::decode(reader)?;
+        let mut marks =
+            Self { incarnation, deleted, cleared, finished, rewritten: BTreeSet::new() };
+        if head & HAS_REWRITTEN != 0 {
+            marks.rewritten = Codec::decode(reader)?;
+            if marks.rewritten.is_empty() {
+                return Err(reader.invalid(head));
+            }
+        }
+        Ok(marks)
+    }
+}
 
 impl ErasureMarks {
     /// The marks that count in an incarnation.
@@ -44,7 +82,7 @@ impl ErasureMarks {
         if self.incarnation == incarnation {
             return self.clone();
         }
-        Self { incarnation, ..Self::default() }
+        Self { incarnation, rewritten: self.rewritten.clone(), ..Self::default() }
     }
 
     /// Adds the marks of the present incarnation.
@@ -53,6 +91,13 @@ impl ErasureMarks {
         self.deleted.join(&new.deleted);
         self.cleared.join(&new.cleared);
         self.finished.join(&new.finished);
+        self.rewritten.extend(&new.rewritten);
+        if REWRITTEN_MAX < self.rewritten.len() {
+            // The age of an erasure is the number of later ones from its region.
+            let mut all = Vec::from_iter(std::mem::take(&mut self.rewritten));
+            all.sort_by_key(|id| self.deleted.get(id.actor).saturating_sub(id.seq));
+            self.rewritten.extend(&all[..REWRITTEN_MAX]);
+        }
     }
 
     /// Whether a node that has purged its files at these marks needs no purge at the `later` ones.
@@ -130,6 +175,7 @@ impl ErasureProgress {
             deleted: left.deleted.meet(&right.deleted),
             cleared: left.cleared.meet(&right.cleared),
             finished: left.finished.meet(&right.finished),
+            rewritten: &left.rewritten | &right.rewritten,
         };
         let Some(applied) = leaves.iter().map(of_leaf).reduce(meet) else { return };
         let nothing = ErasureMarks { incarnation, ..Default::default() };
@@ -163,7 +209,8 @@ impl ErasureProgress {
         if !self.marks.includes_purges_of(&purged) {
             self.time = now;
         }
-        self.marks.advance(&ErasureMarks { deleted: applied.deleted, ..purged });
+        let ErasureMarks { deleted, rewritten, .. } = applied;
+        self.marks.advance(&ErasureMarks { deleted, rewritten, ..purged });
     }
 
     pub fn catalog_key(&self) -> Bytes {

@@ -37,10 +37,18 @@ fn an_entry_has_the_documented_hash_and_not_its_key() {
     let selection = Selection::prefix(NS, b"user/ada/");
     let expected = blake3::hash(b"tombolo erasure\x11\0\0\0user/ada/").as_bytes()[..16].to_vec();
     assert_eq!(selection, Selection::Prefix(9, expected.clone().into()));
-    let erasure =
-        KeyErasure { namespace: NS, id: Dot { actor: US, seq: 7 }, time: ms(1), selection };
+    let erasure = KeyErasure {
+        namespace: NS,
+        id: Dot { actor: US, seq: 7 },
+        time: ms(1),
+        selection,
+        place: None,
+    };
     let head = [1, 17, 1, 1, 7, 0, 0, 1, 0, 0, 0, 0, 0, 1, 9, 16];
     assert_eq!(erasure.to_bytes(), [&head[..], &expected].concat());
+    let placed = KeyErasure { place: Some(5), ..erasure.clone() };
+    assert_eq!(placed.to_bytes(), [&head[..], &expected, &[5]].concat());
+    assert_eq!(KeyErasure::from_bytes(placed.to_bytes()), Ok(placed));
     let key = KeyErasure::catalog_key(NS, erasure.id);
     assert!(
         KeyErasure::catalog_keys(NS).contains(&key)
@@ -76,7 +84,8 @@ fn copies_of_later_values_stay_and_those_of_expired_values_go() {
 /// Marks at which the first `count` erasures are finished.
 fn finished(incarnation: u32, count: u64) -> ErasureMarks {
     let all = VersionVector::from_iter([(US, count)]);
-    ErasureMarks { incarnation, deleted: all.clone(), cleared: all.clone(), finished: all }
+    let (deleted, cleared) = (all.clone(), all.clone());
+    ErasureMarks { incarnation, deleted, cleared, finished: all, ..ErasureMarks::default() }
 }
 
 /// For each shard, how many erasures it has finished, and of how many the node's files are purged.
@@ -127,4 +136,63 @@ fn a_region_finishes_when_every_node_has_purged_every_shard_that_it_may_have() {
     assert!(progress.waits_for.is_empty() && progress.time == ms(5));
     assert_eq!(advance(progress, 1, [whole(), None]), (2, 2), "a proof stays");
     assert_eq!(advance(progress, 2, [whole(), whole()]), (0, 0), "a new incarnation begins again");
+}
+
+#[test]
+fn rewritten_erasures_reach_the_catalog_from_any_shard_and_outlast_an_incarnation() {
+    let id = |seq| Dot { actor: US, seq };
+    let progress = &mut ErasureProgress::new(NS, US.region);
+    let mut first = report(&[(0, 2000, 0), (1, 2000, 0)]).unwrap();
+    first.shards.get_mut(&ShardId(1)).unwrap().applied.rewritten = (1..=1001).map(id).collect();
+    advance(progress, 1, [Some(first), None]);
+    advance(progress, 2, [report(&[(0, 0, 0), (1, 0, 0)]), None]);
+    assert_eq!(progress.marks.rewritten, (2..=1001).map(id).collect());
+}
+
+#[test]
+fn an_erasure_reaches_the_shard_of_its_key_and_the_logs_that_have_inherited_it() {
+    let tree = ShardTree::new(3);
+    let mut spared = 0;
+    for number in 0..300 {
+        let key = format!("user/{number}").into_bytes();
+        let place = Some(KeyErasure::place_of(crate::key_hash::hash_of_key(&key)));
+        let erasure = KeyErasure { place, ..KeyErasure::daily(NS, US.region, ms(1)) };
+        for shard in tree.ids_at(3).chain(tree.ids_at(12)) {
+            let needed = match tree.lineage(shard).position(|id| tree.contains(id, &key)) {
+                Some(0) => Reach::Owned,
+                Some(_) => Reach::Inherited,
+                None => Reach::Nothing,
+            };
+            assert!(needed <= erasure.reach_in(tree, shard));
+            spared += usize::from(erasure.reach_in(tree, shard) == Reach::Nothing);
+        }
+    }
+    assert_eq!(spared, 300 * (2 + 8));
+    let anywhere = KeyErasure::daily(NS, US.region, ms(1));
+    assert_eq!(anywhere.reach_in(tree, ShardId(2)), Reach::Owned);
+}
+
+#[test]
+fn a_write_must_exceed_the_erasures_of_its_keys_even_after_they_are_forgotten() {
+    let mut recent = RecentErasures::new(NS);
+    let ahead = |recent: &RecentErasures, now, key: &str| {
+        recent.ahead_of(ms(now), [b"other", key.as_bytes()].into_iter())
+    };
+    recent.add(Selection::prefix(NS, b"ada/"), ms(100));
+    recent.add(Selection::Expired, ms(900));
+    assert_eq!(ahead(&recent, 100, "ada/street"), Some(ms(100)));
+    assert_eq!((ahead(&recent, 101, "ada/street"), ahead(&recent, 1, "bob")), (None, None));
+    for number in 0..10_000 {
+        recent.add(Selection::key(NS, number.to_string().as_bytes()), ms(200 + number));
+    }
+    assert!(Some(ms(100)) <= ahead(&recent, 50, "ada/street"));
+    assert_eq!(ahead(&recent, 9000, "9999"), Some(ms(10_199)));
+    assert_eq!(ahead(&recent, 9000, "bob"), None);
+}
+
+#[test]
+fn copies_of_copies_are_found_even_in_a_circle() {
+    let copy = |id, original| (id, Some(label_of(original)), id);
+    let all = vec![copy(1, 3), copy(2, 1), copy(3, 2), copy(4, 9), (5, None, 5)];
+    assert_eq!(copies_of(1, all), [2, 3]);
 }

@@ -46,6 +46,7 @@ fn write(
         mutations: Vec::new(),
         extent: Default::default(),
         stamp: None,
+        erased_until: None,
     })
 }
 

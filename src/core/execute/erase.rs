@@ -37,7 +37,7 @@ pub(super) fn execute<S: ShardState>(
         let mut plan = Plan::new(&*state, scope, actor, None);
         for (key, until) in &erase.records {
             let record = plan.record(key)?;
-            let erased = erased_siblings(&record, *until);
+            let erased = erased_siblings(&record, rule, *until, plan.level());
             if !erased.is_empty() {
                 delete(&mut plan, key.clone(), record, erased);
             }
@@ -66,13 +66,14 @@ fn delete_value<S: ShardState>(
 ) -> Result<(), S::Error> {
     let prefix = element::prefix(key, &[]);
     let records = plan.elements(&prefix, element::prefix_end(&prefix), NODES_MAX)?;
-    if records.iter().all(|(_, record)| erased_siblings(record, until).is_empty()) {
+    let (rule, level) = (plan.rule(), plan.level());
+    if records.iter().all(|(_, record)| erased_siblings(record, rule, until, level).is_empty()) {
         return Ok(());
     }
     // Without its other shares, a later share could have spent rights that nobody has added.
     let until = if plan.rule() == Rule::Bounded { HybridTime::MAX } else { until };
     for (key, record) in records {
-        let erased = erased_siblings(&record, until);
+        let erased = erased_siblings(&record, rule, until, level);
         // Every change of a document ends with a write of its root, which is the last record.
         if !erased.is_empty() || (plan.rule() == Rule::Json && is_root(&key)) {
             delete(plan, key, record, erased);

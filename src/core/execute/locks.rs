@@ -86,6 +86,7 @@ pub fn obstacle_of(parts: &Parts, command: &Command) -> Option<Attempt> {
         | Command::StartOver(_)
         | Command::EraseDeleted(_)
         | Command::Trim(_)
+        | Command::EraseLogged(_)
         | Command::RemoveRequestResults(_)
         | Command::SetLink(..)
         | Command::RemoveReviewed(_)

@@ -13,6 +13,7 @@ use crate::{
     format5,
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId},
+    intent::Intent,
     ledger::LedgerEntry,
     level,
     members::Members,
@@ -44,6 +45,8 @@ pub(super) struct Plan<'a, S: ShardState> {
     tags: Tags,
     extent: Extent,
     stamp: Stamp,
+    /// See [`Write::erased_until`].
+    erased_until: Option<HybridTime>,
     first_seq: u64,
     /// The frontier before the writes.
     frontier: VersionVector,
@@ -88,6 +91,7 @@ impl<'a, S: ShardState> Plan<'a, S> {
             frontier,
             extent: Extent::Normal,
             stamp: Stamp { made: scope.time, purpose: Purpose::Upkeep, ..Stamp::default() },
+            erased_until: None,
             ahead: Vec::new(),
             deltas: Vec::new(),
             bytes: 0,
@@ -105,10 +109,11 @@ impl<'a, S: ShardState> Plan<'a, S> {
         let scope = Scope { namespace: write.namespace, rule: write.rule, time: write.time };
         let mut stamp = write.stamp.as_deref().cloned().unwrap_or_default();
         stamp.made = stamp.made.max(write.time);
-        if let (None, Some(id)) = (request, write.request) {
+        if let (None, Some(id), 0) = (request, write.request, stamp.client) {
             stamp.client = id.client;
         }
-        Self { extent: write.extent, stamp, ..Self::new(state, scope, write.actor, request) }
+        let Write { extent, erased_until, .. } = *write;
+        Self { extent, stamp, erased_until, ..Self::new(state, scope, write.actor, request) }
     }
 
     pub(super) fn extent(&self) -> Extent {
@@ -168,6 +173,20 @@ impl<'a, S: ShardState> Plan<'a, S> {
     /// Plans an entry of the ledger that no write causes.
     pub(super) fn record_loss(&mut self, key: Bytes, dropped: DroppedSibling) {
         self.ledger.push(LedgerEntry::new(key, dropped, self.scope.time));
+    }
+
+    /// Makes the change say that it has the intents of all its writes.
+    pub(super) fn begin_intents(&mut self) {
+        self.stamp.intents = (level::INTENTS <= self.level()).then(Vec::new);
+    }
+
+    /// Adds the intent of the writes that follow the first `earlier` ones.
+    pub(super) fn note_intent(&mut self, earlier: usize, intent: impl FnOnce(&[Delta]) -> Intent) {
+        if let Some(intents) = &mut self.stamp.intents {
+            let deltas = &self.deltas[earlier..];
+            let first_seq = self.first_seq + earlier as u64;
+            Intent { first_seq, count: deltas.len() as u64, ..intent(deltas) }.append_to(intents);
+        }
     }
 
     /// The number of planned writes.
@@ -266,7 +285,10 @@ impl<'a, S: ShardState> Plan<'a, S> {
             Content::Expired { .. } if rule == Rule::Lww => {
                 (record.latest_epoch(), record.latest_time())
             }
-            _ => (self.epoch.max(record.latest_epoch()), now.max(record.latest_time().next())),
+            _ => {
+                let replaced = record.latest_time().max(self.erased_until.unwrap_or_default());
+                (self.epoch.max(record.latest_epoch()), now.max(replaced.next()))
+            }
         };
         let request = self.tags.next(&key, &content);
         let sibling = Sibling { dot, time, epoch, request, content };

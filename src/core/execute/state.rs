@@ -99,7 +99,7 @@ pub trait ShardState {
     fn stage(&mut self, namespace: NamespaceId, diff: &RecordDiff);
     fn unstage(&mut self, namespace: NamespaceId, key: &Bytes);
 
-    /// The encoded change of an actor that begins with this sequence number, unless it was trimmed.
+    /// The encoded change of an actor that begins with this sequence number, unless it was trimmed or erased.
     fn logged(
         &self,
         namespace: NamespaceId,
@@ -110,6 +110,7 @@ pub trait ShardState {
     /// Drops the changes that `upto` covers. It may cover more than the log contains; the next
     /// change is then appended after a gap.
     fn trim_changes(&mut self, namespace: NamespaceId, upto: &VersionVector);
+    fn erase_logged(&mut self, command: &crate::command::EraseLogged);
     /// Removes the trimmed changes that are still stored together with later ones. No read sees a difference.
     fn drop_trimmed(&mut self, _namespace: NamespaceId) {}
 

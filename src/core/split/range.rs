@@ -25,6 +25,11 @@ impl RangeShards {
         Self { hash: tagged.map(|prefix| hash_of_key(&prefix)) }
     }
 
+    /// The hash that all keys have, if they have a hash tag in common.
+    pub const fn hash(&self) -> Option<u64> {
+        self.hash
+    }
+
     /// Whether a shard can have keys of the range, in a region that has that shard.
     pub fn includes(&self, tree: ShardTree, id: ShardId) -> bool {
         let has = |hash| tree.position(id).is_some_and(|it| tree.shard_with(it.count, hash) == id);

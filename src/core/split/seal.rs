@@ -99,6 +99,7 @@ impl Sealed {
             Command::ReviewConflict(it) => it.namespace,
             Command::SettleMerged(it) => it.namespace,
             Command::EraseRecords(it) => it.namespace,
+            Command::EraseLogged(it) => it.namespace,
         };
         !namespace.is_system()
     }

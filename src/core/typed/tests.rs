@@ -101,6 +101,7 @@ impl Region {
             mutations,
             extent: Default::default(),
             stamp: None,
+            erased_until: None,
         };
         match execute(&mut self.state, &Command::Write(write)) {
             Ok(Outcome::Write(Ok(outcome))) => outcome,

@@ -52,6 +52,9 @@ pub(super) fn each_entry(
             let writes = store.logged_writes(namespace, from, STEP_BYTES_MAX)?;
             for write in writes.into_iter().take_while(|it| it.sibling.epoch < epoch) {
                 skipped.add(write.sibling.dot);
+                if write.is_erased() {
+                    continue;
+                }
                 let write = LateWrite { key: write.key, sibling: write.sibling, kept_at };
                 is_open = is_open && send(AnnexEntry::LateWrite(write).to_bytes());
             }

@@ -13,7 +13,7 @@ use tombolo_core::{
     reports::Report,
 };
 use tombolo_shard::{Shard, ShardError};
-use tombolo_storage::StoredChange;
+use tombolo_storage::{StorageError, StoredChange};
 use tombolo_trace::TraceContext;
 
 use super::{
@@ -214,7 +214,7 @@ impl Subscription {
         if unsent.is_empty() {
             return Ok(None);
         }
-        let trimmed = shard.store().trimmed(self.namespace);
+        let mut trimmed = shard.store().trimmed(self.namespace);
         if self.outgoing.is_trimmed(&unsent, &trimmed) {
             return Err(BatchError::Trimmed(trimmed));
         }
@@ -223,8 +223,15 @@ impl Subscription {
         let bytes_max = self.pacer.batch_bytes(&due, bytes_max);
         let mut queues = Vec::with_capacity(unsent.len());
         for &next in &unsent {
-            let changes = read_due(shard, self.namespace, next, &due, bytes_max).await;
-            queues.push(changes.map_err(BatchError::Shard)?);
+            match read_due(shard, self.namespace, next, &due, bytes_max).await {
+                Ok(changes) => queues.push(changes),
+                // Also a change from which an erasure has removed something.
+                Err(ShardError::Storage(StorageError::Trimmed { actor, from_seq, .. })) => {
+                    trimmed.advance(actor, from_seq);
+                    return Err(BatchError::Trimmed(trimmed));
+                }
+                Err(error) => return Err(BatchError::Shard(error)),
+            }
         }
         if let Size::AllWithin(_) = size {
             let is_whole = |(queue, &(actor, _)): (&VecDeque<StoredChange>, &(Actor, u64))| {

@@ -1,7 +1,7 @@
 //! `ErasureService`.
 //!
-//! An erasure begins with the deletion of its keys in this region, whatever their times are. Only this step knows the
-//! key. The entry in the catalog follows, with a time between all earlier and all later writes of this region.
+//! An erasure takes a time between all earlier and all later writes of this region. It then deletes its keys here,
+//! whatever their times are. Only this step knows the key. The entry in the catalog follows.
 //!
 //! Not here: the steps that follow in every region ([`tombolo_core::erasure`]).
 
@@ -15,8 +15,9 @@ use tombolo_core::{
     Actor, Dot, HybridTime, NamespaceId, RegionId,
     access::Verb,
     catalog::Namespace,
-    erasure::{KeyErasure, Selection},
+    erasure::{COPY_LABEL, KeyErasure, Selection, copies_of},
     key::check_key,
+    key_hash::hash_of_key,
     level,
     split::RangeShards,
 };
@@ -42,6 +43,14 @@ use self::questions::{DeleteToErase, RecordErasure};
 /// Limit on the wait for the slowest leader's clock.
 const CLOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// The keys of one namespace that a caller may erase.
+struct Target {
+    namespace: NamespaceId,
+    selection: Selection,
+    start: Bytes,
+    end: Option<Bytes>,
+}
+
 /// Implements `ErasureService`.
 pub struct ErasureApi {
     gateway: Arc<Gateway>,
@@ -60,27 +69,84 @@ impl ErasureApi {
         namespace.ok_or_else(|| namespace_not_found(name))
     }
 
+    /// The names of the copies that restores have made of a namespace.
+    fn copies_of(&self, original: NamespaceId) -> Vec<String> {
+        let namespaces = self.gateway.shards().catalog().current();
+        let describe = |namespace: &Arc<Namespace>| {
+            let listed = self.gateway.topology().policies.of(namespace.id);
+            let label = listed
+                .and_then(|listed| listed.policy.version.settings.labels.get(COPY_LABEL).cloned());
+            (namespace.id.0, label, namespace.name.clone())
+        };
+        copies_of(original.0, namespaces.iter().map(describe).collect())
+    }
+
+    /// Checks all that an erasure needs, and changes nothing.
+    async fn target(
+        &self,
+        name: &str,
+        wanted: Option<Wanted>,
+        call: &CallOptions,
+    ) -> Result<Target, Status> {
+        let gateway = &*self.gateway;
+        let namespace = gateway.namespace(name, &[Verb::Write], call).await?;
+        let (selection, start, end) = decode_selection(namespace.id, wanted)?;
+        let granted = namespace.check_range(Verb::Write, &start, end.as_deref());
+        gateway.require_granted(namespace.id, granted, call).await?;
+        gateway.require_level(level::KEY_ERASURES, "erasing keys", call.deadline).await?;
+        gateway.require_all_held(namespace.id, &RangeShards::default(), call.deadline).await?;
+        Ok(Target { namespace: namespace.id, selection, start, end })
+    }
+
+    /// Returns the number of deleted keys, and the erasure if they were all.
+    async fn begin(
+        &self,
+        target: Target,
+        call: &CallOptions,
+    ) -> Result<(u64, Option<pb::Erasure>), Status> {
+        let gateway = &*self.gateway;
+        let (deleted_keys, time) = match target.selection {
+            Selection::Expired => (0, Some(gateway.shards().clock().now())),
+            _ => self.delete(&target, call).await?,
+        };
+        let Some(time) = time else { return Ok((deleted_keys, None)) };
+        let hash = match target.selection {
+            Selection::Key(_) => Some(hash_of_key(&target.start)),
+            _ => RangeShards::of(&target.start, target.end.as_deref()).hash(),
+        };
+        let question = RecordErasure {
+            erasure: ask::encode(&(target.namespace, (target.selection, time))),
+            place: hash.map(|hash| KeyErasure::place_of(hash).into()),
+        };
+        let recorded =
+            ask_shard(gateway, gateway.topology().catalog_shard(), &question, call.deadline);
+        Ok((deleted_keys, Some(status::encode_new(&ask::decode(&recorded.await?)?))))
+    }
+
     /// Deletes a range of keys. Returns their number, and the erasure's time if they were all.
     async fn delete(
         &self,
-        question: DeleteToErase,
+        Target { namespace, start, end, .. }: &Target,
         call: &CallOptions,
     ) -> Result<(u64, Option<HybridTime>), Status> {
         let gateway = &*self.gateway;
-        let shards = RangeShards::of(&question.start, question.end.as_deref());
-        let shards = shards.leaves(&gateway.topology().splits.map());
-        let answers = ask_leaves(gateway, shards, &question, call.deadline).await.all()?;
-        let count = answers.values().map(|answer| answer.keys).sum();
-        if !answers.values().all(|answer| answer.is_complete) {
-            return Ok((count, None));
-        }
-        let times = || answers.values().map(|answer| HybridTime::from_bits(answer.time));
+        let shards = RangeShards::of(start, end.as_deref());
+        let delete_until = async |end: Option<Bytes>| {
+            let question = DeleteToErase { namespace: namespace.0, start: start.clone(), end };
+            let leaves = shards.leaves(&gateway.topology().splits.map());
+            ask_leaves(gateway, leaves, &question, call.deadline).await.all()
+        };
+        // The time precedes the deletions, so a region that has only seen those knows an upper bound of it.
+        let clocks = delete_until(Some(start.clone())).await?;
+        let times = || clocks.values().map(|answer| HybridTime::from_bits(answer.time));
         let (earliest, latest) =
             (times().min().unwrap_or_default(), times().max().unwrap_or_default());
         // Afterwards, every leader gives its writes later times.
         let spread = Duration::from_millis(latest.physical_ms() - earliest.physical_ms() + 1);
         tokio::time::sleep(spread.min(CLOCK_WAIT_MAX)).await;
-        Ok((count, Some(latest)))
+        let answers = delete_until(end.clone()).await?;
+        let count = answers.values().map(|answer| answer.keys).sum();
+        Ok((count, answers.values().all(|answer| answer.is_complete).then_some(latest)))
     }
 
     /// At most `limit` erasures from a key of the catalog on, and the key with which the next page begins.
@@ -109,26 +175,34 @@ impl ErasureService for ErasureApi {
         &self,
         request: Request<pb::EraseRequest>,
     ) -> Result<Response<pb::EraseResponse>, Status> {
-        let (gateway, call) = (&*self.gateway, &self.gateway.call_options(&request));
+        let call = &self.gateway.call_options(&request);
         let pb::EraseRequest { namespace, selection } = request.into_inner();
-        let namespace = gateway.namespace(&namespace, &[Verb::Write], call).await?;
-        let (selection, start, end) = decode_selection(namespace.id, selection)?;
-        let granted = namespace.check_range(Verb::Write, &start, end.as_deref());
-        gateway.require_granted(namespace.id, granted, call).await?;
-        gateway.require_level(level::KEY_ERASURES, "erasing keys", call.deadline).await?;
-        gateway.require_all_held(namespace.id, &RangeShards::default(), call.deadline).await?;
-        let (deleted_keys, time) = match selection {
-            Selection::Expired => (0, Some(gateway.shards().clock().now())),
-            _ => self.delete(DeleteToErase { namespace: namespace.id.0, start, end }, call).await?,
-        };
-        let Some(time) = time else {
-            return Ok(Response::new(pb::EraseResponse { erasure: None, deleted_keys }));
-        };
-        let question = RecordErasure { erasure: ask::encode(&(namespace.id, (selection, time))) };
-        let recorded =
-            ask_shard(gateway, gateway.topology().catalog_shard(), &question, call.deadline);
-        let erasure = status::encode_erasure(&ask::decode(&recorded.await?)?, false);
-        Ok(Response::new(pb::EraseResponse { erasure: Some(erasure), deleted_keys }))
+        let original = self.target(&namespace, selection.clone(), call).await?;
+        self.gateway.refresh_catalog(call.deadline).await?;
+        let mut copies = Vec::new();
+        for name in self.copies_of(original.namespace) {
+            let target = self.target(&name, selection.clone(), call).await.map_err(|status| {
+                let text = format!(
+                    "the keys must also be erased in `{name}`, a restored copy of `{namespace}`: {}",
+                    status.message()
+                );
+                let details = Bytes::copy_from_slice(status.details());
+                Status::with_details_and_metadata(status.code(), text, details, status.metadata().clone())
+            });
+            copies.push((name, target?));
+        }
+        note_namespace(&namespace);
+        let mut response = pb::EraseResponse::default();
+        // The original comes last, because the caller repeats the request until it has an erasure.
+        for (name, target) in copies {
+            let (deleted_keys, erasure) = self.begin(target, call).await?;
+            response.deleted_keys += deleted_keys;
+            let Some(erasure) = erasure else { return Ok(Response::new(response)) };
+            response.copies.push(pb::ErasureInCopy { namespace: name, erasure: Some(erasure) });
+        }
+        let (deleted_keys, erasure) = self.begin(original, call).await?;
+        response.deleted_keys += deleted_keys;
+        Ok(Response::new(pb::EraseResponse { erasure, ..response }))
     }
 
     async fn get_erasure(
@@ -168,7 +242,7 @@ impl ErasureService for ErasureApi {
         let start = start.unwrap_or_default().max(KeyErasure::catalog_keys(namespace).start);
         let (erasures, next) = self.read((namespace, start), page_size).await?;
         let regions = status::Regions::of(self.gateway.shards(), namespace);
-        let encode = |it: &KeyErasure| status::encode_erasure(it, regions.have_finished(it.id));
+        let encode = |erasure| regions.encode_erasure(erasure);
         Ok(Response::new(pb::ListErasuresResponse {
             erasures: erasures.iter().map(encode).collect(),
             next_page_token: next

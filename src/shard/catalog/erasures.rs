@@ -1,19 +1,20 @@
-//! The catalog's erasures of keys, and the regions' progress with them. A node caches only their numbers.
+//! The catalog's erasures of keys, and the regions' progress with them. A node caches their numbers, and the latest ones.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use tombolo_core::{
-    Actor, Dot, HybridTime, NamespaceId, RegionId, VersionVector,
-    erasure::{ErasureMarks, ErasureProgress, ErasureSet, KeyErasure},
+    Actor, Dot, HybridTime, NamespaceId, RegionId, ShardId, VersionVector,
+    erasure::{ErasureMarks, ErasureProgress, KeyErasure, Reach, RecentErasures},
 };
 use tombolo_storage::ScanRange;
+use tombolo_tasks::blocking;
 
 use super::{
-    policies::{Scope, ranges},
+    policies::{PolicyView, Scope, ranges},
     view::read_catalog,
 };
-use crate::{error::ShardError, shard::Shard};
+use crate::{error::ShardError, shard::Shard, shards::Shards};
 
 /// What the catalog has on the erasures of a namespace's keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,6 +22,7 @@ pub struct NamespaceErasures {
     /// All erasures that were ever made.
     pub made: VersionVector,
     pub progress: BTreeMap<RegionId, ErasureProgress>,
+    pub(crate) recent: Option<Arc<RecentErasures>>,
 }
 
 impl NamespaceErasures {
@@ -35,6 +37,7 @@ impl NamespaceErasures {
 pub(super) fn read_all(
     catalog: &Shard,
     scope: Scope<'_>,
+    before: &PolicyView,
 ) -> Result<BTreeMap<NamespaceId, NamespaceErasures>, ShardError> {
     let mut all = BTreeMap::<_, NamespaceErasures>::new();
     for keys in ranges(scope, KeyErasure::all_catalog_keys, KeyErasure::catalog_keys) {
@@ -46,6 +49,17 @@ pub(super) fn read_all(
         for progress in read_catalog(catalog, keys, HybridTime::ZERO, ErasureProgress::from_bytes)?
         {
             all.entry(progress.namespace).or_default().progress.insert(progress.region, progress);
+        }
+    }
+    for (&namespace, listed) in &mut all {
+        let earlier = before.key_erasures.get(&namespace);
+        let earlier = earlier.filter(|earlier| listed.made.covers_all(&earlier.made));
+        let known = earlier.map(|earlier| earlier.made.clone()).unwrap_or_default();
+        listed.recent = earlier.and_then(|earlier| earlier.recent.clone());
+        for erasure in read_between(catalog, namespace, &known, &listed.made)? {
+            let recent =
+                listed.recent.get_or_insert_with(|| Arc::new(RecentErasures::new(namespace)));
+            Arc::make_mut(recent).add(erasure.selection, erasure.time);
         }
     }
     Ok(all)
@@ -76,23 +90,58 @@ fn read_last_of_actors(
 }
 
 /// Reads the erasures that `upto` covers, and `after` does not. A daily one may have replaced its predecessor.
-pub(crate) fn read_erasures(
+fn read_between(
     catalog: &Shard,
     namespace: NamespaceId,
     after: &VersionVector,
     upto: &VersionVector,
-) -> Result<ErasureSet, ShardError> {
-    let mut erasures = ErasureSet::new(namespace);
+) -> Result<Vec<KeyErasure>, ShardError> {
+    let mut erasures = Vec::new();
     for (actor, last) in upto.iter().filter(|&(actor, last)| after.get(actor) < last) {
         let key = |seq| KeyErasure::catalog_key(namespace, Dot { actor, seq });
         let last = if KeyErasure::is_daily(actor) { u64::MAX } else { last + 1 };
         let keys = key(after.get(actor) + 1)..key(last);
-        for erasure in read_catalog(catalog, keys, HybridTime::ZERO, KeyErasure::from_bytes)? {
-            erasures.add(erasure.selection, erasure.time);
-        }
+        erasures.extend(read_catalog(catalog, keys, HybridTime::ZERO, KeyErasure::from_bytes)?);
     }
-    // Otherwise, missing entries would count as carried out.
-    catalog.check_not_rebuilding()?;
-    catalog.check_seeded()?;
     Ok(erasures)
+}
+
+impl Shards {
+    /// The erasures that `upto` covers and `after` does not, and what a shard can have of their keys.
+    pub(crate) async fn read_erasures(
+        &self,
+        shard: ShardId,
+        namespace: NamespaceId,
+        after: &VersionVector,
+        upto: &VersionVector,
+    ) -> Result<(Vec<KeyErasure>, Reach), ShardError> {
+        let (catalog, tree) = (self.catalog_shard().clone(), self.topology().tree());
+        let (after, upto) = (after.clone(), upto.clone());
+        blocking(move || {
+            let erasures = read_between(&catalog, namespace, &after, &upto)?;
+            // Otherwise, missing entries would count as carried out.
+            catalog.check_not_rebuilding()?;
+            catalog.check_seeded()?;
+            // This replica of the catalog may be behind that of the shard.
+            let is_complete = upto.events_beyond(&after) <= erasures.len() as u64;
+            let reaches = erasures.iter().map(|erasure| erasure.reach_in(tree, shard));
+            let reach = reaches.max().unwrap_or(Reach::Nothing);
+            Ok((erasures, if is_complete { reach } else { Reach::Owned }))
+        })
+        .await
+    }
+
+    /// What a shard can have of the keys of the erasures that `upto` covers, and `after` does not.
+    ///
+    /// # Errors
+    /// If the catalog cannot be read.
+    pub async fn reach_of_erasures(
+        &self,
+        shard: ShardId,
+        namespace: NamespaceId,
+        after: &VersionVector,
+        upto: &VersionVector,
+    ) -> Result<Reach, ShardError> {
+        Ok(self.read_erasures(shard, namespace, after, upto).await?.1)
+    }
 }

@@ -144,7 +144,7 @@ impl Policies {
             view.created.set(id, None);
             view.key_erasures.set(id, None);
         }
-        for (id, listed) in erasures::read_all(shard, scope)? {
+        for (id, listed) in erasures::read_all(shard, scope, &before)? {
             view.key_erasures.set(id, Some(Arc::new(listed)));
         }
         view.labels = labels.into_iter().map(|it| (it.region, it.labels)).collect();

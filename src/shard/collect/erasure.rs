@@ -3,34 +3,26 @@
 //! Each step serves all erasures that are due, so that many cost as much as one. No pass waits: it notes what it waits
 //! for in memory, and a new leader begins the step again.
 //!
-//! Not here: the files (`tombolo-control`).
+//! Not here: what each step searches and removes (`removals`), and the files (`tombolo-control`).
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+mod removals;
+
+use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 use tombolo_core::{
-    Actor, Command, HybridTime, NamespaceId, VersionVector,
-    annex::{AnnexChange, ChangeAnnex},
+    Actor, HybridTime, NamespaceId, VersionVector,
+    annex::AnnexChange,
     catalog::Namespace,
-    command::{Collect, RemoveConflicts, RemoveReviewed, Trim},
-    erasure::{ErasureMarks, ErasureSet},
+    erasure::{Erased, ErasureMarks, ErasureSet},
     readers::ERASURE_WAIT_MS,
 };
-use tombolo_storage::{ErasureSearches, Search};
-use tombolo_tasks::{Pass, blocking};
+use tombolo_tasks::Pass;
 
-use super::{
-    Cleaner, PROPOSAL_TIMEOUT, TOMBSTONES_PER_COMMAND, commands, late::LateLimit,
-    ledger::CONFLICTS_PER_COMMAND, pace, sweep::Skipped,
-};
-use crate::{
-    catalog::{NamespaceErasures, read_erasures},
-    error::ShardError,
-    readers::readers_of,
-    shard::Shard,
-};
+use super::{Cleaner, PROPOSAL_TIMEOUT, late::LateLimit};
+use crate::{catalog::NamespaceErasures, error::ShardError, readers::readers_of, shard::Shard};
 
-/// Watchers that are not registered have this long to read a change before it is trimmed.
+/// Watchers that are not registered have this long to read a deletion before it loses its key.
 const READ_TIME: Duration = Duration::from_secs(15);
 /// After this time, a shard clears without the holders that have no link. They may then need a repair.
 const UNLINKED_TIME: Duration = Duration::from_secs(30);
@@ -64,8 +56,10 @@ pub(super) struct Waits {
 #[derive(Debug)]
 struct Finishing {
     moment: Moment,
-    /// How far the change log is to be trimmed, once the last values are deleted.
-    trim: Option<VersionVector>,
+    /// The time of the last of its erasures.
+    begun: HybridTime,
+    /// The last changes with erased keys, once the last values are deleted.
+    last_changes: Option<VersionVector>,
 }
 
 /// The waits of each namespace, and the term and the incarnation in which they have begun.
@@ -125,11 +119,20 @@ impl Steps<'_> {
         let (id, made) = (self.namespace.id, &self.listed.made);
         waits.swept.join(&marks.finished);
         if !waits.swept.covers_all(made) {
-            let searches = self.searches(&waits.swept, made).await?;
+            let unheard = self.shard.frontier(id);
+            let (mut erasures, searches) = self.read_erasures(&waits.swept, made).await?;
             if self.has_part(&searches.erasures) {
                 return Ok(());
             }
-            self.delete_records(&searches).await?;
+            let swept = self.delete_records(&searches).await?;
+            // An earlier leader has looked at the others.
+            erasures.retain(|erasure| {
+                !marks.deleted.covers(erasure.id) && !marks.cleared.covers(erasure.id)
+            });
+            let rewritten = self.rewritten(&erasures, swept.kept, &unheard);
+            if !rewritten.is_empty() {
+                self.note(ErasureMarks { rewritten, ..marks.clone() }).await?;
+            }
             waits.swept.join(made);
             waits.expired_until = waits.expired_until.max(searches.erasures.expired_until());
         }
@@ -145,6 +148,8 @@ impl Steps<'_> {
         }
         let Moment { erasures, frontier, .. } = waits.unacknowledged.get_or_insert_with(moment);
         if self.shard.acknowledged_by_all(id).covers_all(frontier) {
+            self.erase_logged_values(&self.searches(&marks.deleted, erasures).await?, frontier)
+                .await?;
             self.note(ErasureMarks { deleted: erasures.clone(), ..marks.clone() }).await?;
             waits.unacknowledged = None;
         }
@@ -160,30 +165,34 @@ impl Steps<'_> {
         let deleted_by = |holder: Actor| self.listed.marks_of(holder).deleted;
         let ready = self.holders().fold(marks.deleted.clone(), |all, it| all.meet(&deleted_by(it)));
         if finishing.is_none() && !marks.finished.covers_all(&ready) {
-            *finishing = Some(Finishing { moment: self.moment(ready), trim: None });
+            let (moment, begun) = (self.moment(ready), HybridTime::ZERO);
+            *finishing = Some(Finishing { moment, begun, last_changes: None });
         }
-        let Some(Finishing { moment, trim }) = finishing else { return Ok(()) };
+        let Some(Finishing { moment, begun, last_changes }) = finishing else { return Ok(()) };
         // This also waits for the last writes of regions that are fenced or have left, which delete nothing.
         let stable = LateLimit::of(shard, id).await?.restrict(&shard.collectable(id).0);
         let may_regain = shard.store().incomplete_namespaces().contains(&id);
         if !stable.covers_all(&moment.frontier) || may_regain {
             return Ok(());
         }
-        let Some(upto) = trim else {
+        let Some(upto) = last_changes else {
             let searches = self.searches(&marks.finished, &moment.erasures).await?;
-            let has_deleted = self.delete_records(&searches).await?;
+            let has_deleted = self.delete_records(&searches).await?.has_deleted;
             *moment = self.moment(moment.erasures.clone());
             if !has_deleted {
-                *trim = Some(self.last_changes(&searches, &moment.frontier).await?);
+                *begun = searches.erasures.last_time().unwrap_or_default();
+                *last_changes = Some(self.last_changes(&searches, &moment.frontier).await?);
             }
             return Ok(());
         };
         let is_early =
             |time| moment.at.elapsed() < time && !shard.store().trimmed(id).covers_all(upto);
-        if is_early(READ_TIME)
-            || self.awaits_reader(upto, &marks.finished, &moment.erasures).await?
-        {
+        if is_early(READ_TIME) {
             return Ok(());
+        }
+        if self.awaits_reader(upto, *begun).await? {
+            // Only the keys have to wait.
+            return self.clear(marks, moment).await.map(drop);
         }
         // Expired values are not worth a gap in a continuous backup, but later erasures of keys must not wait for them.
         let pending = self.searches(&marks.finished, &self.listed.made).await?;
@@ -194,12 +203,8 @@ impl Steps<'_> {
         if self.finds_any(searches.staged()).await? {
             return Ok(());
         }
-        self.remove(searches.tombstones(), TOMBSTONES_PER_COMMAND, |keys| {
-            let (stable, members) = shard.collectable(id);
-            Command::Collect(Collect { namespace: id, stable, members, keys })
-        })
-        .await?;
-        self.remove_copies(&searches, upto.clone()).await?;
+        self.remove_tombstones(&searches).await?;
+        self.remove_copies(&searches, Erased::Keys, upto).await?;
         let (cleared, finished) = (moment.erasures.clone(), moment.erasures.clone());
         self.note(ErasureMarks { cleared, finished, ..marks.clone() }).await?;
         *finishing = None;
@@ -214,47 +219,46 @@ impl Steps<'_> {
     ) -> Result<(), ShardError> {
         let (id, peers) = (self.namespace.id, self.shard.peers());
         uncleared.take_if(|moment| marks.cleared.covers_all(&moment.erasures));
-        let Some(Moment { erasures, frontier, at }) = uncleared else { return Ok(()) };
+        let Some(moment @ Moment { frontier, at, .. }) = &*uncleared else { return Ok(()) };
         let (linked, unlinked): (Vec<_>, Vec<_>) =
             self.holders().partition(|holder| peers.has_link_from(holder.region));
         let spares_linked = peers.stable(id, frontier, linked) == *frontier;
         let patience =
             if !unlinked.is_empty() && spares_linked { UNLINKED_TIME } else { BEHIND_TIME };
-        if at.elapsed() < patience || self.awaits_reader(frontier, &marks.cleared, erasures).await?
-        {
-            return Ok(());
+        if patience <= at.elapsed() && self.clear(marks, moment).await? {
+            *uncleared = None;
         }
-        let searches = self.searches(&marks.cleared, erasures).await?;
-        if self.finds_any(searches.staged()).await? {
-            return Ok(());
-        }
-        // Expired values are not worth a repair.
-        if searches.erasures.has_keys() {
-            let upto = self.last_changes(&searches, frontier).await?;
-            self.shard.note_trimmed_times(id, &upto, Instant::now() + PROPOSAL_TIMEOUT).await?;
-            self.remove_copies(&searches, upto).await?;
-            self.note(ErasureMarks { cleared: erasures.clone(), ..marks.clone() }).await?;
-        }
-        *uncleared = None;
         Ok(())
     }
 
-    /// Whether a registered reader still needs a part of the `writes`, and the erasures between `after` and `upto` can wait.
+    /// Removes the copies of values that the shard had at a moment. Returns false if that has to wait.
+    async fn clear(&self, marks: &ErasureMarks, moment: &Moment) -> Result<bool, ShardError> {
+        let Moment { erasures, frontier, .. } = moment;
+        let searches = self.searches(&marks.cleared, erasures).await?;
+        if self.finds_any(searches.staged()).await? {
+            return Ok(false);
+        }
+        // Expired values are not worth a repair, or a gap in a continuous backup.
+        if searches.erasures.has_keys() {
+            self.remove_copies(&searches, Erased::Values, frontier).await?;
+            self.note(ErasureMarks { cleared: erasures.clone(), ..marks.clone() }).await?;
+        }
+        Ok(true)
+    }
+
+    /// Whether a registered reader still needs a part of the `writes`, and an erasure with the time `begun` can wait.
     async fn awaits_reader(
         &self,
         writes: &VersionVector,
-        after: &VersionVector,
-        upto: &VersionVector,
+        begun: HybridTime,
     ) -> Result<bool, ShardError> {
         let id = self.namespace.id;
         let now = self.shard.clock().now();
         let mut readers = readers_of(self.shard).await?;
         readers.retain_recent(now, ERASURE_WAIT_MS);
-        if readers.passed(id, writes, &self.shard.store().trimmed(id)).covers_all(writes) {
-            return Ok(false);
-        }
-        let begun = self.searches(after, upto).await?.erasures.last_time().unwrap_or_default();
-        Ok(now.physical_ms().abs_diff(begun.physical_ms()) < ERASURE_WAIT_MS)
+        let passed = readers.passed(id, writes, &self.shard.store().trimmed(id));
+        Ok(!passed.covers_all(writes)
+            && now.physical_ms().abs_diff(begun.physical_ms()) < ERASURE_WAIT_MS)
     }
 
     /// The other regions that may have values, and are not fenced.
@@ -273,114 +277,8 @@ impl Steps<'_> {
         writes.any(|write| write.namespace == self.namespace.id && write.keys().any(is_erased))
     }
 
-    async fn finds_any<T: Send + 'static>(&self, search: Search<T>) -> Result<bool, ShardError> {
-        let mut search = Some(search);
-        while let Some(items) = self.next(&mut search).await? {
-            if !items.is_empty() {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
     fn moment(&self, erasures: VersionVector) -> Moment {
         Moment { erasures, frontier: self.shard.frontier(self.namespace.id), at: Instant::now() }
-    }
-
-    /// For the erasures that `upto` covers, and `after` does not.
-    async fn searches(
-        &self,
-        after: &VersionVector,
-        upto: &VersionVector,
-    ) -> Result<ErasureSearches, ShardError> {
-        let (catalog, id) = (self.cleaner.shards.catalog_shard().clone(), self.namespace.id);
-        let (after, upto) = (after.clone(), upto.clone());
-        let erasures =
-            Arc::new(blocking(move || read_erasures(&catalog, id, &after, &upto)).await?);
-        Ok(ErasureSearches {
-            store: self.shard.store().clone(),
-            rule: self.namespace.rule,
-            erasures,
-        })
-    }
-
-    /// Returns whether there were any.
-    async fn delete_records(&self, searches: &ErasureSearches) -> Result<bool, ShardError> {
-        let (mut search, mut has_deleted) = (Some(searches.records()), false);
-        while searches.erasures.has_keys()
-            && let Some(records) = self.next(&mut search).await?
-        {
-            let (Namespace { id, rule, .. }, deadline) =
-                (self.namespace, Instant::now() + PROPOSAL_TIMEOUT);
-            self.shard.erase_records((*id, *rule), &records, deadline).await?;
-            has_deleted |= !records.is_empty();
-        }
-        Ok(has_deleted)
-    }
-
-    /// Each actor's last change up to `frontier` that has an erased write.
-    async fn last_changes(
-        &self,
-        searches: &ErasureSearches,
-        frontier: &VersionVector,
-    ) -> Result<VersionVector, ShardError> {
-        let (mut search, mut last) =
-            (Some(searches.changes(frontier.clone())), VersionVector::new());
-        while let Some(dots) = self.next(&mut search).await? {
-            dots.into_iter().for_each(|dot| last.add(dot));
-        }
-        Ok(last)
-    }
-
-    /// The log comes first, because late writes are copied from it.
-    async fn remove_copies(
-        &self,
-        searches: &ErasureSearches,
-        upto: VersionVector,
-    ) -> Result<(), ShardError> {
-        let (namespace, local) = (self.namespace.id, self.shard.actor());
-        self.cleaner.propose(vec![Command::Trim(Trim { namespace, upto })]).await?;
-        self.remove(searches.conflicts(), CONFLICTS_PER_COMMAND, |entries| {
-            Command::RemoveConflicts(RemoveConflicts { namespace, entries })
-        })
-        .await?;
-        self.remove(searches.late_writes(), CONFLICTS_PER_COMMAND, |dots| {
-            let change = AnnexChange::DropLate(dots);
-            Command::ChangeAnnex(Box::new(ChangeAnnex { namespace, local, change }))
-        })
-        .await?;
-        self.remove(searches.reviews(), TOMBSTONES_PER_COMMAND, |writes| {
-            Command::RemoveReviewed(RemoveReviewed { namespace, writes })
-        })
-        .await
-    }
-
-    async fn remove<T: Clone + Send + 'static>(
-        &self,
-        search: Search<T>,
-        per_command: usize,
-        command: impl Fn(Vec<T>) -> Command + Send + Sync,
-    ) -> Result<(), ShardError> {
-        let mut search = Some(search);
-        while let Some(items) = self.next(&mut search).await? {
-            self.shard.check_held(self.namespace.id)?;
-            self.cleaner.propose(commands(&items, per_command, &command)).await?;
-            self.cleaner.progress.count_removed(items.len() as u64);
-        }
-        Ok(())
-    }
-
-    /// The items of a search's next step, at the pace of other cleanups; `None` after the last.
-    async fn next<T: Send + 'static>(
-        &self,
-        search: &mut Option<Search<T>>,
-    ) -> Result<Option<Vec<T>>, ShardError> {
-        let Some(running) = search.take().filter(|it| !it.is_done()) else { return Ok(None) };
-        let mut skipped = Skipped::default();
-        let (running, items) = self.cleaner.step(running, pace::BASE, &mut skipped).await?;
-        self.cleaner.pause_after(&mut skipped).await;
-        *search = Some(running);
-        Ok(Some(items))
     }
 
     async fn note(&self, marks: ErasureMarks) -> Result<(), ShardError> {

@@ -127,7 +127,8 @@ impl Pass<'_> {
             let read = move |it: &Shard| Ok(it.store().logged_writes(id, from, STEP_BYTES_MAX)?);
             let writes = self.read(read).await?;
             let Some(last) = writes.last().map(|it| it.sibling.dot) else { break };
-            let writes = writes.into_iter().map(|it| (it.key, it.sibling)).collect();
+            let writes = writes.into_iter().filter(|write| !write.is_erased());
+            let writes = writes.map(|write| (write.key, write.sibling)).collect();
             self.keep(takeover, writes).await?;
             takeover.examined.add(last);
         }

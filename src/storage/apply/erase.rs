@@ -176,6 +176,7 @@ impl Overlay {
         self.ledger.forget(namespace);
         self.annex.retain(|(held, _), _| *held != namespace);
         self.appended.retain(|(logged, _), _| *logged != namespace);
+        self.log_erasures.remove(&namespace);
     }
 }
 

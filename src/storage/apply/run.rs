@@ -38,7 +38,7 @@ use super::{
 };
 use crate::{
     StorageError,
-    changes::{self, Logged},
+    changes::Logged,
     commits::CommitChanges,
     in_memory,
     layout::{Keys, Kind, Meta},
@@ -279,24 +279,11 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    fn trimmed(&self, namespace: NamespaceId) -> VersionVector {
+    pub(super) fn trimmed(&self, namespace: NamespaceId) -> VersionVector {
         match self.overlay.trimmed.get(&namespace) {
             Some(trimmed) => trimmed.clone(),
             None => self.viewed(namespace, |view| view.trimmed.get(&namespace).cloned()),
         }
-    }
-
-    /// Writes the first chunk of each log again, without its trimmed changes. It keeps its key.
-    fn try_drop_trimmed(&mut self, namespace: NamespaceId) -> Result<(), StorageError> {
-        for (actor, seq) in
-            self.trimmed(namespace).iter().filter(|_| !self.erased.contains(&namespace))
-        {
-            let kept = self.shard.partly_trimmed_chunk(namespace, actor, seq)?;
-            changes::encode(&kept, true, |seq, value| {
-                self.batch.put(self.keys.change(namespace, actor, seq), value);
-            });
-        }
-        Ok(())
     }
 
     fn try_trim(
@@ -694,10 +681,14 @@ impl ShardState for Run<'_> {
         if trimmed_here || trimmed_before() {
             return Ok(None);
         }
+        let is_erased_here = || {
+            let erasures = self.overlay.log_erasures.get(&namespace);
+            erasures.is_some_and(|all| all.contains_key(&Dot { actor, seq: first_seq }))
+        };
         let appended = self.overlay.appended.get(&(namespace, actor));
         match appended.and_then(|all| all.changes.iter().find(|it| it.first_seq == first_seq)) {
-            Some(appended) => Ok(Some(appended.encoded.clone())),
-            None if self.has_erased(namespace) => Ok(None),
+            Some(appended) => Ok(appended.erased().is_none().then(|| appended.encoded.clone())),
+            None if self.has_erased(namespace) || is_erased_here() => Ok(None),
             None if in_memory::is_active() && LOG_READS_IN_MEMORY_MAX <= self.log_reads.get() => {
                 Err(StorageError::WouldBlock)
             }
@@ -718,9 +709,13 @@ impl ShardState for Run<'_> {
         self.defer_error(result);
     }
 
-    fn drop_trimmed(&mut self, namespace: NamespaceId) {
-        let result = self.try_drop_trimmed(namespace);
+    fn erase_logged(&mut self, command: &command::EraseLogged) {
+        let result = self.try_erase_logged(command);
         self.defer_error(result);
+    }
+
+    fn drop_trimmed(&mut self, namespace: NamespaceId) {
+        self.overlay.log_erasures.entry(namespace).or_default();
     }
 
     fn add_to_ledger(&mut self, namespace: NamespaceId, entry: LedgerEntry) {

@@ -116,6 +116,7 @@ impl Run<'_> {
                 self.batch.put(self.keys.meta(Meta::Packed), encode_meta(&true));
             }
         }
+        self.put_erased_logs()?;
         self.put_indexes()?;
         self.count_bytes();
         let RecordEffects { tombstones, open_conflicts, sizes, leaves, roots } =

@@ -7,11 +7,14 @@
 //! The key has the first sequence number of the value's *last* change. So deleting the keys up to a
 //! sequence number deletes no later change, wherever chunks end. The first chunk may still contain
 //! trimmed changes.
+//!
+//! A change from which an erasure has removed something begins with one more byte, and keeps its log end.
 
 use bytes::Bytes;
 use tombolo_core::{
-    DecodeError,
+    Change, DecodeError,
     codec::{Reader, Writer},
+    erasure::Erased,
 };
 
 use crate::blobs;
@@ -20,6 +23,9 @@ use crate::blobs;
 const SINGLE_VERSION: u8 = 1;
 /// The header is followed by the first sequence number, length and bytes of each change.
 const CHUNK_VERSION: u8 = 2;
+/// Precede an erased change. No change begins with them.
+const WITHOUT_VALUES: u8 = 0xe0;
+const WITHOUT_KEYS: u8 = 0xe3;
 /// Length of the header: version and log end.
 pub(crate) const HEADER_BYTES: usize = 9;
 /// Upper bound of what a chunk adds to a change: two varints.
@@ -37,6 +43,14 @@ pub(crate) struct Logged {
 }
 
 impl Logged {
+    pub(crate) fn erased(&self) -> Option<Erased> {
+        match self.encoded.first() {
+            Some(&WITHOUT_VALUES) => Some(Erased::Values),
+            Some(&WITHOUT_KEYS) => Some(Erased::Keys),
+            _ => None,
+        }
+    }
+
     /// Returns what it adds to the size of the log.
     pub(crate) fn size(&self) -> u64 {
         (HEADER_BYTES + self.encoded.len()) as u64
@@ -46,6 +60,14 @@ impl Logged {
     pub(crate) fn start(&self) -> u64 {
         self.end.saturating_sub(self.size())
     }
+}
+
+pub(crate) fn encode_erased(change: &Change, erased: Erased) -> Bytes {
+    let mark = match erased {
+        Erased::Values => WITHOUT_VALUES,
+        Erased::Keys => WITHOUT_KEYS,
+    };
+    [&[mark], &change.to_bytes()[..]].concat().into()
 }
 
 /// Encodes consecutive changes, in chunks if `is_packed`. Calls `put` with the sequence number for

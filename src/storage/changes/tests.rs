@@ -2,7 +2,12 @@
 
 use super::*;
 use crate::testing::*;
-use tombolo_core::{Command, VersionVector, command::Trim};
+use tombolo_core::{
+    Command, VersionVector,
+    annex::{AnnexChange, ChangeAnnex},
+    command::{EraseLogged, Trim},
+    erasure::ErasureMarks,
+};
 
 fn trim(shard: &ShardStore, seq: u64) {
     let upto: VersionVector = [(LOCAL, seq)].into_iter().collect();
@@ -161,4 +166,63 @@ fn every_truncated_chunk_is_an_error() {
         overwrite(&shard, &key, Some(&chunk[..length]));
         assert!(shard.changes(LWW, LOCAL, 1, 1).unwrap_err().is_corruption(), "{length}");
     }
+}
+
+/// Whether RocksDB has the text in a pair of a log, once the buffer is written back.
+fn is_logged(shard: &ShardStore, text: &str) -> bool {
+    shard.inner.pairs.write_back().unwrap();
+    let mut found = false;
+    let all = Keys::new(shard.id()).kind_range(layout::Kind::Change);
+    let search = shard.inner.each_pair(all, usize::MAX, |_, value| {
+        found |= value.windows(text.len()).any(|part| part == text.as_bytes());
+        Ok(())
+    });
+    search.unwrap();
+    found
+}
+
+#[test]
+fn an_erased_write_loses_its_value_and_then_its_key_and_the_others_stay() {
+    let (_dir, _store, shard) = fresh();
+    run_write(&shard, write(1, vec![put("bob", "first")]));
+    run_write(&shard, write(2, vec![put("ada", "secret"), put("bob", "second")]));
+    run_write(&shard, write(3, vec![put("bob", "third")]));
+    let from = |seq| Dot { actor: LOCAL, seq };
+    let erase = |erased| {
+        let changes = vec![(from(2), vec![2])];
+        run(&shard, &[Command::EraseLogged(EraseLogged { namespace: LWW, erased, changes })]);
+    };
+    let read = |dispensable, seq| {
+        let changes = shard.changes_without(dispensable, LWW, from(seq), usize::MAX);
+        changes.map(|changes| first_seqs(&changes)).ok()
+    };
+    erase(Erased::Values);
+    run_write(&shard, write(4, vec![put("bob", "fourth")]));
+    assert!(!is_logged(&shard, "secret") && is_logged(&shard, "ada"));
+    assert_eq!([1, 2, 4].map(|seq| read(None, seq)), [Some(vec![1]), None, Some(vec![4, 5])]);
+    assert_eq!(read(Some(Erased::Values), 1), Some(vec![1, 2, 4, 5]));
+
+    erase(Erased::Keys);
+    assert!(!is_logged(&shard, "ada") && is_logged(&shard, "second"));
+    assert_eq!([1, 2].map(|seq| read(Some(Erased::Values), seq)), [Some(vec![1]), None]);
+    assert_eq!(read(Some(Erased::Keys), 1), Some(vec![1, 2, 4, 5]));
+}
+
+#[test]
+fn trimmed_changes_leave_their_chunk_although_later_changes_are_written_back_with_it() {
+    let (_dir, _store, shard) = fresh();
+    run_write(&shard, write(1, vec![put("ada", "secret")]));
+    run_write(&shard, write(2, vec![put("bob", "first")]));
+    assert!(is_logged(&shard, "secret"));
+    trim(&shard, 1);
+    let cleared = [(LOCAL, 1)].into_iter().collect();
+    let marks = ErasureMarks { incarnation: LOCAL.incarnation, cleared, ..Default::default() };
+    let change = AnnexChange::NoteErasures(marks);
+    run(
+        &shard,
+        &[Command::ChangeAnnex(Box::new(ChangeAnnex { namespace: LWW, local: LOCAL, change }))],
+    );
+    run_write(&shard, write(3, vec![put("bob", "second")]));
+    assert!(!is_logged(&shard, "secret"));
+    assert_eq!(first_seqs(&shard.changes(LWW, LOCAL, 2, usize::MAX).unwrap()), [2, 3]);
 }

@@ -176,6 +176,7 @@ mod slow {
             mutations: Vec::new(),
             extent: Default::default(),
             stamp: None,
+            erased_until: None,
         });
         group.propose(deletion.to_bytes()).await.unwrap();
         drop(group);

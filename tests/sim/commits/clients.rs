@@ -175,6 +175,7 @@ impl Sim {
                 mutations: Vec::new(),
                 extent: Extent::Normal,
                 stamp: None,
+                erased_until: None,
             };
             world.requests.insert(number, Request { write, seen });
             number

@@ -166,5 +166,6 @@ fn deletion_of(values: Vec<(Bytes, Dot)>, rule: Rule, actor: Actor, time: Hybrid
         mutations: Vec::new(),
         extent: Default::default(),
         stamp: None,
+        erased_until: None,
     }
 }

@@ -13,9 +13,9 @@ use super::RestoreAs;
 use crate::backup::{TIMEOUT, policies::check_copy};
 use crate::consent::{Consequence, Harm};
 use crate::ctl::waiting::Waiting;
-use crate::erase::copies::{COPY_LABEL, label_of};
 use crate::exit::Failure;
 use crate::io::Io;
+use tombolo_core::erasure::{COPY_LABEL, label_of};
 
 /// A namespace that is ready for the values.
 pub(super) struct TargetNamespace {

@@ -305,6 +305,7 @@ impl Cluster {
             mutations: Vec::new(),
             extent: Default::default(),
             stamp: None,
+            erased_until: None,
         })
         .to_bytes()
     }

@@ -287,6 +287,7 @@ fn a_part_that_deletes_too_much_deletes_nothing() {
         mutations,
         extent: Extent::Large(1 << 20),
         stamp: None,
+        erased_until: None,
         ..write(1, 10, vec![])
     };
     for thousand in 0..20 {

@@ -29,6 +29,17 @@ impl Regions {
         value: &'static str,
         context: Option<VersionVector>,
     ) {
+        self.write_after(None, region, wall, value, context);
+    }
+
+    pub(super) fn write_after(
+        &mut self,
+        erased_until: Option<HybridTime>,
+        region: u16,
+        wall: u64,
+        value: &'static str,
+        context: Option<VersionVector>,
+    ) {
         let (rule, data) = (self.0, Bytes::from(value));
         let action = match rule {
             _ if value.is_empty() => Action::Clear,
@@ -42,7 +53,7 @@ impl Regions {
             }
             _ => Action::Assign(data.clone()),
         };
-        let mut write = Write { rule, ..write(region, wall, Vec::new()) };
+        let mut write = Write { rule, erased_until, ..write(region, wall, Vec::new()) };
         if rule.is_typed() {
             let path =
                 Vec::from_iter((rule == Rule::Map && !value.is_empty()).then(|| "field".into()));
@@ -51,6 +62,8 @@ impl Regions {
             let content = if value.is_empty() { Content::Tombstone } else { Content::value(data) };
             write.operations.push(Operation { key: "k".into(), content, context });
         }
+        let command = Command::from(write.clone());
+        assert_eq!(Command::from_bytes(command.to_bytes()), Ok(command));
         assert!(matches!(run(self.at(region), write), Outcome::Write(Ok(_))), "{rule:?}");
     }
 

@@ -32,6 +32,7 @@ impl Shard {
             mutations: Vec::new(),
             extent: Default::default(),
             stamp: None,
+            erased_until: None,
         }));
         shard
     }

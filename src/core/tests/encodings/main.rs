@@ -212,6 +212,7 @@ fn write() -> Write {
         mutations: actions.into_iter().enumerate().map(mutation).collect(),
         extent: Default::default(),
         stamp: None,
+        erased_until: None,
     }
 }
 

@@ -97,6 +97,7 @@ fn an_expired_field_neither_blocks_another_kind_nor_counts_as_present() {
             mutations: vec![enable.clone()],
             extent: Default::default(),
             stamp: None,
+            erased_until: None,
         };
         let outcome = execute(&mut us.state, &Command::Write(write));
         matches!(outcome, Ok(Outcome::Write(Ok(WriteOutcome::Written(_)))))

@@ -13,7 +13,7 @@ use std::{
 use tokio::time::Instant;
 use tombolo_core::{
     Actor, Dot, MemberState, NamespaceId, VersionVector, branch::Branches, catalog::Namespace,
-    readers::ReadWrites,
+    erasure::Erased, readers::ReadWrites,
 };
 use tombolo_edge::{
     ask::{Question, encode},
@@ -247,7 +247,7 @@ fn read_logs(
                 false => read_log(shard, id, &mut cursor, &frontier, &mut room).map_err(|error| {
                     match error {
                         StorageError::Trimmed { .. } => {
-                            missing("its change log was trimmed, or a repair has brought them")
+                            missing("its change log was trimmed, an erasure has removed their keys, or a repair has brought them")
                         }
                         error => ReadFailure::Shard(error.into()),
                     }
@@ -287,10 +287,11 @@ fn read_log(
         for &(actor, _) in &unread {
             let log = logs.entry(actor).or_default();
             if log.is_empty() {
-                log.extend(shard.store().changes(
+                let from = Dot { actor, seq: cursor.get(actor) + 1 };
+                log.extend(shard.store().changes_without(
+                    Some(Erased::Values),
                     namespace,
-                    actor,
-                    cursor.get(actor) + 1,
+                    from,
                     READ_BYTES,
                 )?);
             }

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use tombolo_core::{Actor, NamespaceId, ShardId, pending::OriginCut};
+use tombolo_core::{Actor, Dot, NamespaceId, ShardId, erasure::Erased, pending::OriginCut};
 use tombolo_edge::{
     ask::{Question, ask_all_shards, decode, encode},
     gateway::Gateway,
@@ -123,8 +123,9 @@ fn may_have_part(
     last: u64,
 ) -> bool {
     while after < last {
-        let page =
-            shard.store().changes(namespace, actor, after + 1, PAGE_BYTES).unwrap_or_default();
+        let from = Dot { actor, seq: after + 1 };
+        let page = shard.store().changes_without(Some(Erased::Keys), namespace, from, PAGE_BYTES);
+        let page = page.unwrap_or_default();
         let Some(end) = page.last() else { return true };
         if page
             .iter()

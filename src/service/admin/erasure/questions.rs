@@ -68,6 +68,8 @@ pub struct RecordErasure {
     /// Its namespace, selection and time.
     #[prost(bytes = "bytes", tag = "1")]
     pub(super) erasure: Bytes,
+    #[prost(uint32, optional, tag = "2")]
+    pub(super) place: Option<u32>,
 }
 
 impl Question for RecordErasure {
@@ -84,7 +86,8 @@ impl Question for RecordErasure {
         deadline: Instant,
     ) -> Result<Bytes, Status> {
         let (namespace, erasure) = decode(&self.erasure)?;
-        let recorded = gateway.catalog().record_erasure(namespace, erasure, deadline).await;
+        let place = self.place.and_then(|place| place.try_into().ok());
+        let recorded = gateway.catalog().record_erasure(namespace, erasure, place, deadline).await;
         Ok(encode(&recorded.map_err(|error| catalog_error_status(gateway.topology(), error))?))
     }
 }

@@ -53,15 +53,17 @@ impl Regions {
         Self(topology.regions().iter().filter_map(row).collect())
     }
 
-    pub(super) fn have_finished(&self, id: Dot) -> bool {
-        self.0
-            .iter()
-            .all(|row| matches!(row.state(id), ErasureState::Finished | ErasureState::Excluded))
+    pub(super) fn encode_erasure(&self, erasure: &KeyErasure) -> pb::Erasure {
+        let id = erasure.id;
+        let has_ended =
+            |row: &Row| matches!(row.state(id), ErasureState::Finished | ErasureState::Excluded);
+        let written_again = self.0.iter().any(|row| row.has_written_again(id));
+        pb::Erasure { finished: self.0.iter().all(has_ended), written_again, ..encode_new(erasure) }
     }
 
     pub(super) fn status(&self, erasure: &KeyErasure) -> pb::GetErasureResponse {
         pb::GetErasureResponse {
-            erasure: Some(encode_erasure(erasure, self.have_finished(erasure.id))),
+            erasure: Some(self.encode_erasure(erasure)),
             regions: self.0.iter().map(|row| self.encode_row(row, erasure.id)).collect(),
             not_confirmed: OUT_OF_REACH.map(String::from).into(),
         }
@@ -93,6 +95,7 @@ impl Regions {
             waits_for,
             last_backup,
             clean_backups_time: finished_at.map(timestamp),
+            written_again: row.has_written_again(id),
         }
     }
 
@@ -117,13 +120,17 @@ impl Regions {
             );
         }
         if waits.is_empty() {
-            waits.push("its shards to trim their change logs, which every sink and continuous backup must read first, for up to a day".to_owned());
+            waits.push("its shards to remove the keys from their change logs, which every sink and continuous backup must read first, for up to a day".to_owned());
         }
         waits
     }
 }
 
 impl Row {
+    fn has_written_again(&self, id: Dot) -> bool {
+        self.progress.as_ref().is_some_and(|progress| progress.marks.rewritten.contains(&id))
+    }
+
     fn state(&self, id: Dot) -> ErasureState {
         if self.marks.finished.covers(id) {
             ErasureState::Finished
@@ -137,12 +144,12 @@ impl Row {
     }
 }
 
-pub(super) fn encode_erasure(erasure: &KeyErasure, finished: bool) -> pb::Erasure {
+pub(super) fn encode_new(erasure: &KeyErasure) -> pb::Erasure {
     let (kind, prefix_bytes, hash) = match erasure.selection.clone() {
         Selection::Key(hash) => (pb::ErasureKind::Key, 0, hash),
         Selection::Prefix(length, hash) => (pb::ErasureKind::Prefix, to_u32(length), hash),
         Selection::Expired => (pb::ErasureKind::Expired, 0, Default::default()),
     };
     let (id, erase_time) = (erasure.id.to_string(), Some(timestamp(erasure.time)));
-    pb::Erasure { id, erase_time, kind: kind.into(), hash, prefix_bytes, finished }
+    pb::Erasure { id, erase_time, kind: kind.into(), hash, prefix_bytes, ..Default::default() }
 }

@@ -267,7 +267,8 @@ async fn encode_commit(
     let AppliedPart { request, namespace, first, time, .. } = *part;
     let writes = shard.read(move |store| store.logged_writes(namespace, first, 1)).await?;
     let rule = gateway.shards().catalog().current().with_id(namespace).map(|it| it.rule);
-    let keys: Vec<Bytes> = writes.iter().filter_map(|it| Some(user_key(rule?, &it.key))).collect();
+    let writes = writes.iter().filter(|write| !write.is_erased());
+    let keys: Vec<Bytes> = writes.filter_map(|it| Some(user_key(rule?, &it.key))).collect();
     Ok(pb::IncompleteCommit {
         namespace: gateway.namespace_name(namespace),
         request_id: Some(pb::RequestId { client: request.id.client, number: request.id.number }),

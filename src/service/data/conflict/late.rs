@@ -255,6 +255,9 @@ impl Listing {
             // If the log has just been trimmed, the next step reads the annex.
             for write in store.logged_writes(id, from, STEP_BYTES_MAX)? {
                 next.seq = write.sibling.dot.seq + 1;
+                if write.is_erased() {
+                    continue;
+                }
                 // The log of a child also has the keys of its sibling.
                 let key = self.user_key(&write.key);
                 let is_own = source.shard.topology().tree().contains(source.shard.id(), &key);

@@ -67,6 +67,7 @@ impl World {
             mutations: Vec::new(),
             extent: Default::default(),
             stamp: None,
+            erased_until: None,
         }
     }
 
