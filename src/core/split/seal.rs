@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::ShardTree;
 use crate::{
+    annex::AnnexChange,
     codec::fields,
     command::{Command, HasOutcome, Outcome},
     id::{NamespaceId, ShardId},
@@ -75,6 +76,10 @@ impl Sealed {
             | Command::RecordMembers(_)
             | Command::RecordPolicy(_)
             | Command::EraseDeleted(_) => return false,
+            // Backups go on reading the catalog's log.
+            Command::ChangeAnnex(annex) if matches!(annex.change, AnnexChange::NoteReader(..)) => {
+                return !roster().has_replaced(self.seal.shard);
+            }
             Command::TakeStep(_) | Command::ChangeAnnex(_) | Command::Step(_) => return true,
             Command::StartOver(_) | Command::RemoveRequestResults(_) | Command::SetLink(..) => {
                 return !roster().has_replaced(self.seal.shard);

@@ -146,6 +146,7 @@ async fn a_follower_that_is_killed_during_splits_leaves_no_gap_and_damage_is_ref
     // Otherwise the largest segment may be the last, whose loss looks like the end of the chain.
     place.wait_for(&moment().await).await;
     drop(follower);
+    cluster.command("us", "backup follow --forget").await.succeeds();
     assert_eq!(place.periods().await.len(), 1, "it has needed no other backup");
     for (number, (time, expected)) in states.iter().enumerate() {
         assert_eq!(place.restore(&client, time, &format!("old-{number}")).await, *expected);
