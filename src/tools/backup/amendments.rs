@@ -14,7 +14,7 @@ use tombolo_core::{
     access::{Role, Token, User},
     catalog::{Entry, access_bytes, access_keys, merged},
     element::user_key,
-    erasure::ErasureSet,
+    erasure::{ErasureSet, written_at},
     ledger::LedgerEntry,
     lock::Term,
     record::Sibling,
@@ -162,7 +162,7 @@ impl Amendments {
         let until = self.erasures_of(namespace.id).filter_map(|set| set.erased_until(&key)).max();
         let Some(until) = until else { return Ok(false) };
         let made = self.made;
-        let is_old = |held: &Sibling| credible(held.time, made) <= until.physical_ms();
+        let is_old = |held: &Sibling| credible(written_at(held), made) <= until.physical_ms();
         let is_erased = |held: &Sibling| is_old(held) && held.content.is_present();
         let erased = siblings(diff).filter(|held| is_erased(held)).count();
         *self.amended.erased.entry(namespace.id.0).or_default() += erased as u64;
