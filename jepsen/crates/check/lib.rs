@@ -42,7 +42,7 @@ pub use register::check_registers;
 pub use report::{Finding, FindingKind, Report, Verdict};
 pub use session::check_sessions;
 pub use set::check_sets;
-pub use sink::{DELIVER, Delivered, Delivery, check_deliveries};
+pub use sink::{DELIVER, Delivered, Delivery, PEOPLE, check_deliveries, copy_of_people};
 pub use stock::check_stock;
 pub use undo::{Contents, Phase, Table, UNDO_STATISTICS, UndoEvent, View, check_undos};
 pub use wgl::{Action, Call, CheckResult, STEPS_MAX, check_calls};

@@ -9,6 +9,8 @@ use tombolo_jepsen_history::History;
 
 /// The name of a [`Delivery`] in the history.
 pub const DELIVER: &str = "deliver";
+/// The prefix of keys that are erased, and of their neighbours. They are no registers of the workload.
+pub const PEOPLE: &str = "people/";
 
 /// An event that a receiver has stored.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -62,8 +64,7 @@ struct Receiver {
     snapshots: BTreeMap<u64, u64>,
 }
 
-/// Adds the findings about these sinks to a report.
-pub fn check_deliveries(history: &History, sinks: &[String], report: &mut Report) {
+fn receive(history: &History, sinks: &[String], report: &mut Report) -> BTreeMap<String, Receiver> {
     let mut receivers: BTreeMap<String, Receiver> =
         sinks.iter().map(|sink| (sink.clone(), Receiver::default())).collect();
     for event in history.events.iter().filter(|event| event.f == DELIVER) {
@@ -74,11 +75,25 @@ pub fn check_deliveries(history: &History, sinks: &[String], report: &mut Report
             }
         }
     }
+    receivers
+}
+
+/// The values that the receiver of a sink has under [`PEOPLE`].
+#[must_use]
+pub fn copy_of_people(history: &History, sink: &str) -> BTreeMap<String, u64> {
+    let receiver = receive(history, &[], &mut Report::default()).remove(sink).unwrap_or_default();
+    let people = receiver.rows.into_iter().filter(|(key, _)| key.starts_with(PEOPLE));
+    people.filter_map(|(key, row)| Some((key, row.value?))).collect()
+}
+
+/// Adds the findings about these sinks to a report.
+pub fn check_deliveries(history: &History, sinks: &[String], report: &mut Report) {
+    let receivers = receive(history, sinks, report);
     let keys = by_key(history, report);
     for (sink, receiver) in &receivers {
         let all: BTreeSet<&String> = keys.keys().chain(receiver.rows.keys()).collect();
         let mut due = 0;
-        for key in all {
+        for key in all.into_iter().filter(|key| !key.starts_with(PEOPLE)) {
             due += receiver.compare(sink, key, keys.get(key).map_or(&[], Vec::as_slice), report);
         }
         if due == 0 {

@@ -4,15 +4,18 @@
 //! decide whether a read must, may or must not have a write. A register has the last write that counts.
 //!
 //! Wrong clocks blur three things by the sum of their errors: the order of writes in different regions, the time of an
-//! erasure, and that of a restore. They excuse no bad write and no torn commit.
+//! erasure, and that of a restore. They excuse no bad write, no torn commit, and no loss of a write that was made after
+//! its region knew an erasure.
 
 use crate::report::{FindingKind, Report};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_jepsen_history::History;
 
-/// The statistics that count what was checked: undos of a job that a read had seen, restores, and erasures.
-pub const UNDO_STATISTICS: [&str; 3] = ["checked_undos", "checked_restores", "checked_erasures"];
+/// The statistics that count what was checked: undos of a job that a read had seen, restores, erasures of damaged
+/// keys, erasures of a person, and undos that have repaired a key with a twin.
+pub const UNDO_STATISTICS: [&str; 5] =
+    ["checked_undos", "checked_restores", "checked_erasures", "checked_people", "checked_rules"];
 /// Times are rounded to milliseconds.
 const ROUNDING_MS: u64 = 2;
 
@@ -76,6 +79,8 @@ pub enum UndoEvent {
     WrongClock(u64),
     /// From now on, the change log may lack what the archive needs, for this reason.
     MayHaveGap(String),
+    /// The harness has checked something itself, and counts it in this statistic.
+    Count(String),
     UndoRefused(String),
     RestoreRefused(String),
     Read {
@@ -155,7 +160,7 @@ pub fn check_undos(history: &History, report: &mut Report) {
         }
     }
     if !checker.writes.is_empty() {
-        let [undos, _, erasures] = UNDO_STATISTICS;
+        let [undos, _, erasures, ..] = UNDO_STATISTICS;
         report.add_statistic(undos, checker.undone.len() as u64);
         report.add_statistic(erasures, checker.respected.len() as u64);
     }
@@ -213,6 +218,7 @@ impl Checker {
             }
             UndoEvent::WrongClock(error_ms) => self.clock_error_ms += error_ms,
             UndoEvent::MayHaveGap(_) => self.may_have_gap = true,
+            UndoEvent::Count(statistic) => report.count(&statistic),
             UndoEvent::UndoRefused(text) => self.refuse("refused_undos", &text, ms, report),
             UndoEvent::RestoreRefused(text) => self.refuse("refused_restores", &text, ms, report),
             UndoEvent::Read { table, view, contents } => {
@@ -310,7 +316,9 @@ impl Checker {
     fn may_be_erased(&self, key: &str, write: &Write) -> bool {
         self.erasures.iter().any(|erasure| {
             let is_early = |write: &Write| {
-                erasure.begun_ms.is_none_or(|ms| write.sent_ms <= ms + self.blur_ms())
+                let blur_ms = if write.region == erasure.region { 0 } else { self.blur_ms() };
+                erasure.begun_ms.is_none_or(|ms| write.sent_ms <= ms + blur_ms)
+                    && erasure.finished_ms.is_none_or(|ms| write.sent_ms <= ms)
             };
             // The contacted region begins a new total, whose first addition may be one from during the call.
             let taints = |other: &Write| {

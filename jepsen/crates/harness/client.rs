@@ -100,7 +100,7 @@ pub(crate) struct Client {
     pub(crate) node: String,
     pub(crate) region: String,
     channel: Channel,
-    /// The session token, used by `put` and `scan`.
+    /// The session token, used by `get`, `put` and `scan`.
     token: Bytes,
     authorization: Authorization,
 }
@@ -190,6 +190,7 @@ impl Client {
             namespace: namespace.into(),
             key: Bytes::copy_from_slice(key.as_bytes()),
             consistency: Some(consistency.into()),
+            session_token: self.token.clone(),
             ..Default::default()
         };
         let mut kv = self.kv();

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
+use tombolo_jepsen_check::PEOPLE;
 use tombolo_jepsen_history::{Details, Kind};
 use tombolo_proto::v1;
 
@@ -206,7 +207,7 @@ fn record(
         };
         let mut values_by_key: BTreeMap<String, Value> =
             keys.iter().map(|key| (key.clone(), absent.clone())).collect();
-        for (key, (_, value)) in contents {
+        for (key, (_, value)) in contents.iter().filter(|(key, _)| !key.starts_with(PEOPLE)) {
             match workload {
                 Workload::Register
                 | Workload::Home

@@ -8,17 +8,20 @@
 //! lost. Only a spare region is fenced or loses data. Its clients have their own namespaces and their own checker.
 //!
 //! Modules: `script` (what a seed decides), `operations`, `losses` (of the spare region), `commits` (its clients),
-//! `faults`, `thin_links`, `undo`, `queries`, `shrinking`, and `overlaps` (which operations have met).
+//! `faults`, `thin_links`, `undo`, `twins` (undos under every rule), `person` (an erasure), `queries`, `shrinking`, and
+//! `overlaps` (which operations have met).
 
 mod commits;
 mod faults;
 mod losses;
 mod operations;
 mod overlaps;
+mod person;
 mod queries;
 mod script;
 mod shrinking;
 mod thin_links;
+mod twins;
 mod undo;
 
 pub(crate) use self::commits::Commits;
@@ -53,7 +56,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tombolo_demo::layout::NodePlan;
 use tombolo_demo::processes::State;
-use tombolo_jepsen_check::UndoEvent;
 use tombolo_proto::v1::Tombstones;
 
 /// Includes the faults of its round, and the wait for other operations.
@@ -136,7 +138,7 @@ pub(crate) async fn perform(
             ensure!(started.elapsed() < CLIENTS_TIME_MAX, "a round would begin without clients");
             let is_outdated = script.is_outdated && number == 0;
             if let Some((archive, cause)) = archive.zip(Round(round).cause_of_gap(&cluster.plan)) {
-                archive.record(&UndoEvent::MayHaveGap(cause.to_owned()));
+                archive.allow_gap(cause);
             }
             let perform = |action| Box::pin(stage.perform(action, Round(round), is_outdated));
             let endangered = if Round(round).losses() > 0 { &stage.endangered[..] } else { &[] };

@@ -185,7 +185,7 @@ struct Selection {
     /// Add rates, round trips and resets between regions, and check progress. Skips the seeds with one region.
     #[arg(long)]
     limited_links: bool,
-    /// Add a continuous backup, undos, a restore of a time, and an erasure. Skips the seeds with older releases.
+    /// Add a continuous backup, undos, a restore of a time, and erasures. Skips the seeds with older releases.
     #[arg(long)]
     undo: bool,
     /// Add clients that compare queries of secondary indexes with scans. Skips the seeds with older releases.
@@ -197,11 +197,17 @@ struct Selection {
     /// Save processor time: the workload is slower, and the cluster does not idle in the end.
     #[arg(long)]
     light: bool,
+    /// Save more: run only the first round, and skip the seeds with short logs, whose values are large.
+    #[arg(long, requires = "light")]
+    brief: bool,
 }
 
 impl Selection {
     fn select(&self, mut plan: Plan) -> Option<Plan> {
         let nodes: u16 = (0..plan.regions).map(|region| plan.nodes_in(region)).sum();
+        if self.brief {
+            plan.script.as_mut().filter(|_| !plan.short_log)?.drop_later_rounds();
+        }
         if self.limited_links {
             plan = generator::with_limited_links(plan)?;
         }

@@ -36,7 +36,8 @@ pub(crate) fn search(cluster: &Cluster) -> anyhow::Result<Sightings> {
     let mut found = Sightings::default();
     let captured = cluster.net.captured()?.filter(|_| cluster.layout.certificates.is_none());
     for node in &cluster.layout.nodes {
-        found.files.entry(node.region.clone()).or_default().extend(files_with(&node.directory)?);
+        let files = files_with(&node.directory, &[MARKER.to_owned()])?;
+        found.files.entry(node.region.clone()).or_default().extend(files);
         let Some(captured) = &captured else { continue };
         let received = captured.iter().filter(|it| IpAddr::V4(*it.to.ip()) == node.link.ip());
         let senders = received.filter(|it| has_marker(it)).map(|it| it.from.to_string());
@@ -69,14 +70,15 @@ impl Sightings {
 
 /// Decrypts the files of the host's node and of its guests. Skips disk images, whose files are mounted
 /// beside them.
-fn files_with(host: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn files_with(host: &Path, texts: &[String]) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for path in
         search::files_below(host)?.into_iter().filter(|it| !it.with_extension("").ends_with("disk"))
     {
         let data_dir = path.ancestors().find(|dir| dir.join(Keyring::FILES[0]).exists());
         let keyring = data_dir.map(search::keyring_of).transpose()?.flatten();
-        if contains_marker(&search::contents(&path, keyring.as_ref())?) {
+        let contents = search::contents(&path, keyring.as_ref())?;
+        if texts.iter().any(|text| memmem::find(&contents, text.as_bytes()).is_some()) {
             found.push(path);
         }
     }

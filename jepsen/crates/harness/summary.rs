@@ -25,7 +25,7 @@ pub(crate) struct Summary {
     overlaps: Overlaps,
     /// The runs with a continuous backup, and how many of them have each of [`UNDO_STATISTICS`].
     followed: usize,
-    checked: [usize; 3],
+    checked: [usize; UNDO_STATISTICS.len()],
 }
 
 #[derive(Debug)]
@@ -119,9 +119,10 @@ impl Summary {
 
     /// What the runs have not covered.
     pub(crate) fn gaps(&self) -> String {
-        let (all, [undos, restores, erasures]) = (self.followed, self.checked);
+        let (all, [undos, restores, erasures, people, rules]) = (self.followed, self.checked);
         let checked = (all > 0).then(|| {
-            format!("of {all} runs, {undos} have checked an undo, {restores} a restore, and {erasures} an erasure\n")
+            format!("of {all} runs, {undos} have checked an undo, {rules} an undo with twins, {restores} a restore, \
+                 {erasures} an erasure of damaged keys, and {people} that of a person\n")
         });
         format!(
             "{}{}{}",

@@ -154,6 +154,16 @@ fn an_erased_write_never_returns_and_a_later_one_stays() {
 }
 
 #[test]
+fn a_wrong_clock_excuses_no_loss_in_a_region_that_knows_the_erasure() {
+    let erasing = UndoEvent::Erasing { prefix: String::new(), region: "us".into() };
+    let begun = Story::new(Counters).then([WrongClock(3_600_000), erasing, ErasureBegun]);
+    assert_eq!(begun.clone().write(3, "eu", None).then([ErasureFinished]).ends_with(&[]), []);
+    let near = begun.clone().write(3, "us", None).then([ErasureFinished]);
+    assert_eq!(near.ends_with(&[]), [LostAdd]);
+    assert_eq!(begun.then([ErasureFinished]).write(3, "eu", None).ends_with(&[]), [LostAdd]);
+}
+
+#[test]
 fn a_restore_has_exactly_the_writes_until_its_time() {
     let story = Story::new(Counters);
     let view = story.restored();
@@ -227,7 +237,7 @@ fn a_refusal_needs_a_cause() {
 fn only_what_a_read_has_tested_counts_as_checked() {
     let checked = |story: Story| {
         let statistics = story.report().statistics;
-        UNDO_STATISTICS.map(|name| statistics.get(name).is_some_and(|&count| count > 0.0))
+        [0, 1, 2].map(|i| statistics.get(UNDO_STATISTICS[i]).is_some_and(|&count| count > 0.0))
     };
     let (story, last) = (Story::new(Counters), || View::Final("us".into()));
     assert_eq!(checked(story.clone().change_to(Phase::Removed).read(last(), &[1])), [false; 3]);

@@ -116,6 +116,8 @@ impl Actor<'_> {
             Operation::Undo => self.undo_job().await?,
             Operation::RestoreAt => self.restore_time(&name).await?,
             Operation::Erase => self.erase_keys(&name).await?,
+            Operation::UndoRule => Box::pin(self.undo_rule(&name)).await?,
+            Operation::ErasePerson => Box::pin(self.erase_person(&name)).await?,
             Operation::RenewKeys => self.insist(here, "ctl encryption renew --wait").await,
             Operation::NewMasterKey => {
                 cluster.add_master_key(&node.name)?;

@@ -78,11 +78,15 @@ pub(super) enum Operation {
     RenewKeys,
     NewMasterKey,
     NewRoot,
-    /// A bad job is undone, and that is sometimes cancelled. Only with `--undo`, like the next two.
+    /// A bad job is undone, and that is sometimes cancelled. Only with `--undo`, like all that follow.
     Undo,
     /// A time is restored from the continuous backup.
     RestoreAt,
     Erase,
+    /// A bad job is undone under any rule, with times to live, touches and contexts.
+    UndoRule,
+    /// A person is erased, and searched in reads, histories, files and receivers.
+    ErasePerson,
 }
 
 impl Operation {
@@ -200,13 +204,10 @@ impl Round<'_> {
 
     /// Why a change log may lose what the follower has not read, or may never get some changes.
     pub(super) fn cause_of_gap(self, plan: &Plan) -> Option<&'static str> {
-        let is_follower_late = self.stops_nodes_with_clients()
-            || self.0.iter().any(|action| action.kind == Kind::Fault(Fault::KillFollower));
         let causes = [
             (plan.short_log, "the change logs are short"),
             (self.count(&[Operation::Repair]) > 0, "a repair"),
             (self.losses() > 0, "a recovery"),
-            (self.count(&[Operation::Erase]) > 0 && is_follower_late, "an erasure trims the log"),
         ];
         causes.into_iter().find_map(|(applies, cause)| applies.then_some(cause))
     }
@@ -272,12 +273,21 @@ impl Script {
 
     /// The workload's operations per second. Histories should rather be many than long.
     pub(crate) fn rate(&self) -> u64 {
-        if self.is_light { 20 } else { 50 }
+        match (self.is_light, self.is_followed) {
+            (false, _) => 50,
+            (true, false) => 20,
+            // Its erasures make the history long.
+            (true, true) => 6,
+        }
     }
 
     /// Saves processor time, and keeps all actions.
     pub(crate) fn lighten(&mut self) {
         (self.is_light, self.ends_quietly) = (true, false);
+    }
+
+    pub(crate) fn drop_later_rounds(&mut self) {
+        self.rounds.truncate(1);
     }
 
     /// Whether all regions can commit over several shards from the start.
@@ -354,7 +364,7 @@ impl Script {
             }
             // It belongs to the first round.
             FinishUpgrade => (false, own),
-            Undo | RestoreAt | Erase => (self.is_followed, own),
+            Undo | RestoreAt | Erase | UndoRule | ErasePerson => (self.is_followed, own),
             Move => (nodes > 3, own),
             ChangeHolders => (plan.has_spare() && plan.workload != Workload::Residency, own),
             Repair | Failover => (plan.regions > 1, own),
@@ -534,18 +544,22 @@ pub(crate) fn with_limited_links(mut plan: Plan) -> Option<Plan> {
     Some(plan)
 }
 
-/// Adds a continuous backup, an undo to each round, a restore of a time, an erasure, and kills of the follower.
+/// Adds a continuous backup, undos to each round, a restore of a time, erasures, kills of the follower, and wrong clocks.
 /// `None` if the cluster's release level may be too low.
 pub(crate) fn with_undos(mut plan: Plan) -> Option<Plan> {
     let (holders, rng) = (plan.holders().len(), &mut StdRng::seed_from_u64(plan.seed.swap_bytes()));
     let script = plan.script.as_mut().filter(|script| script.allows_commits())?;
     script.is_followed = true;
-    let (restore, erase) = (rng.random_range(0..ROUNDS), rng.random_range(0..ROUNDS));
+    let restore = rng.random_range(0..script.rounds.len());
+    let erase = rng.random_range(0..script.rounds.len());
     for (number, round) in script.rounds.iter_mut().enumerate() {
         for (kind, is_added, within_ms) in [
             (Kind::Operation(Operation::Undo), true, OPERATIONS_WITHIN_MS),
             (Kind::Operation(Operation::RestoreAt), number == restore, AROUND_UNDO_MS),
             (Kind::Operation(Operation::Erase), number == erase, AROUND_UNDO_MS),
+            (Kind::Operation(Operation::UndoRule), true, OPERATIONS_WITHIN_MS),
+            (Kind::Operation(Operation::ErasePerson), number == erase, OPERATIONS_WITHIN_MS),
+            (Kind::Fault(Fault::ClockJump), number == erase && rng.random(), FAULTS_WITHIN_MS),
             (Kind::Fault(Fault::KillFollower), rng.random(), AROUND_UNDO_MS),
         ] {
             let (region, at_ms) = (rng.random_range(0..holders), rng.random_range(0..within_ms));

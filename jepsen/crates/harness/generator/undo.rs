@@ -4,6 +4,7 @@
 //! `tombolo_jepsen_check::check_undos` judges the reads.
 
 use super::operations::To;
+use super::person::{People, read_people};
 use super::{Actor, RESTART_INTERVAL, RETRY_INTERVAL};
 use crate::client::{Client, Consistency, Failure, data};
 use crate::cluster::Cluster;
@@ -30,7 +31,9 @@ const REGISTERS: u64 = 20;
 /// Write n adds 2 to the power of n % BITS to a pair of counters, so a sum shows its writes.
 const BITS: u64 = 60;
 /// The spare region commits as client 1.
-const GOOD_CLIENT: u64 = 2;
+pub(super) const GOOD_CLIENT: u64 = 2;
+/// Between two good writes while no undo runs.
+const PAUSES_MAX: u32 = 6;
 const FOLLOWER: &str = "follower";
 /// Time limit for the first backup, and for a last read.
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -54,11 +57,14 @@ pub(crate) struct Archive<'a> {
     /// The first time that can be restored.
     begun: Cell<SystemTime>,
     has_wrong_clock: Cell<bool>,
+    may_have_gap: Cell<bool>,
     /// The good clients then end. A commit that is cut off could still take effect during the last reads.
     is_over: Cell<bool>,
     last_number: Cell<u64>,
     /// The table and a key of the latest bad write.
     damaged: RefCell<Option<(Table, String)>>,
+    /// The namespace of an erased person, and what it must have in the end.
+    people: RefCell<Option<(String, People)>>,
 }
 
 /// A write that can be repeated.
@@ -110,6 +116,8 @@ impl<'a> Archive<'a> {
             is_over,
             last_number,
             damaged,
+            may_have_gap: Cell::new(false),
+            people: RefCell::new(None),
         })
     }
 
@@ -124,6 +132,24 @@ impl<'a> Archive<'a> {
     pub(super) fn note_wrong_clock(&self, ahead_ms: i64) {
         self.has_wrong_clock.set(true);
         self.record(&UndoEvent::WrongClock(ahead_ms.unsigned_abs()));
+    }
+
+    /// From now on, a change log may lack changes.
+    pub(super) fn allow_gap(&self, cause: &str) {
+        self.may_have_gap.set(true);
+        self.record(&UndoEvent::MayHaveGap(cause.to_owned()));
+    }
+
+    pub(super) fn may_have_gap(&self) -> bool {
+        self.may_have_gap.get()
+    }
+
+    pub(super) fn expect_people(&self, namespace: &str, people: People) {
+        self.people.replace(Some((namespace.to_owned(), people)));
+    }
+
+    pub(super) fn followed(&self) -> To<'_> {
+        To::Region(&self.region)
     }
 
     /// The present, for a command and for the checker.
@@ -260,7 +286,13 @@ impl<'a> Archive<'a> {
                 Err(Failure::Rejected(_)) => self.record(&UndoEvent::Rejected(number)),
                 Err(Failure::Indeterminate(_)) => {}
             }
-            sleep(Duration::from_millis(rng.random_range(0..300))).await;
+            // Most writes should meet an undo.
+            for _ in 0..PAUSES_MAX {
+                sleep(Duration::from_millis(rng.random_range(0..300))).await;
+                if self.undoing.try_lock().is_err() {
+                    break;
+                }
+            }
         }
         Ok(())
     }
@@ -300,7 +332,15 @@ impl<'a> Archive<'a> {
     pub(crate) async fn finish(&self) -> anyhow::Result<()> {
         self.run(&self.region, &["backup", "follow", "--forget"]).await?;
         let rng = &mut StdRng::seed_from_u64(self.cluster.plan.seed);
+        let people = self.people.take();
         for region in self.cluster.plan.region_names() {
+            if let Some((namespace, kept)) = &people {
+                let found = read_people(&self.client(&region, rng).await?, namespace).await?;
+                if found != *kept {
+                    let cause = anyhow!("{region} has {found:?} instead of {kept:?}");
+                    return Err(cause.context(Violation("an erasure does not last")));
+                }
+            }
             for table in TABLES {
                 let (client, view) =
                     (self.client(&region, rng).await?, View::Final(region.clone()));
@@ -323,49 +363,84 @@ impl<'a> Actor<'a> {
     /// Runs a bad job, undoes it, and sometimes cancels that.
     pub(super) async fn undo_job(&mut self) -> anyhow::Result<()> {
         let (archive, table) = (self.archive()?, self.draw_table());
-        let job = self.rng.random_range(GOOD_CLIENT + 1..u64::MAX);
+        let job = self.draw_job();
         let started = SystemTime::now();
         self.write_badly(archive, table, job).await?;
         self.pause(0..2000).await;
         self.read_regions(archive, table).await;
+        let Some(plan) = self.plan_undo(archive, namespace_of(table), job, started).await? else {
+            return Ok(());
+        };
+        let steps = [("apply", Phase::Removed), ("cancel", Phase::Kept)];
+        for (step, phase) in &steps[..if self.rng.random_ratio(1, 3) { 2 } else { 1 }] {
+            let _undoing = archive.undoing.lock().await;
+            archive.record(&UndoEvent::Job(job, Phase::Changing));
+            let Some(left) = self.carry_out(archive, &plan, step).await? else { return Ok(()) };
+            left.into_iter().for_each(|keys| archive.record(&UndoEvent::Left(keys)));
+            archive.record(&UndoEvent::Job(job, *phase));
+            self.read_regions(archive, table).await;
+        }
+        Ok(())
+    }
+
+    /// The client of a bad job.
+    pub(super) fn draw_job(&mut self) -> u64 {
+        self.rng.random_range(GOOD_CLIENT + 1..u64::MAX)
+    }
+
+    /// A region keeps its result for a day, so that even a wrong clock cannot let the write count twice.
+    pub(super) fn lasting_id(&mut self, client: u64) -> v1::RequestId {
+        v1::RequestId { client, number: self.rng.random_range(1 << 40..1 << 63) }
+    }
+
+    pub(super) async fn client(&mut self, region: &str) -> anyhow::Result<Client> {
+        self.archive()?.client(region, &mut self.rng).await
+    }
+
+    /// Returns the id of the plan, or `None` after a refusal because of a gap.
+    pub(super) async fn plan_undo(
+        &mut self,
+        archive: &Archive<'_>,
+        namespace: &str,
+        job: u64,
+        started: SystemTime,
+    ) -> anyhow::Result<Option<String>> {
         // A wrong clock may have given its writes any time.
-        let since = if archive.has_wrong_clock.get() { archive.begun.get() } else { started };
-        let (since, until) = (show(since), show(started + FAR_AHEAD));
-        let (place, namespace) = (&archive.place, namespace_of(table));
+        let since = show(if archive.has_wrong_clock.get() { archive.begun.get() } else { started });
+        let until = show(started + FAR_AHEAD);
         let line = format!(
-            "undo {place} -n {namespace} --since {since} --until {until} --client {job} -o json"
+            "undo {} -n {namespace} --since {since} --until {until} --client {job} -o json",
+            archive.place
         );
-        let Some(preview) = self.insist_on_undo(archive, &line).await? else { return Ok(()) };
-        let plan = preview["plan"].as_str().context("the preview has no plan")?;
+        let Some(preview) = self.insist_on_undo(archive, &line).await? else { return Ok(None) };
         self.notes.push(format!(
             "{} writes and {} keys in {namespace}",
             preview["writes"], preview["keys"]
         ));
-        let steps = [("apply", Phase::Removed), ("cancel", Phase::Kept)];
-        for (step, phase) in &steps[..if self.rng.random_ratio(1, 3) { 2 } else { 1 }] {
-            let _undoing = archive.undoing.lock().await;
-            let line = format!("undo {place} --{step} {plan} --wait=20s -o json");
-            archive.record(&UndoEvent::Job(job, Phase::Changing));
-            if self.rng.random_ratio(1, 4) {
-                let lifetime = Duration::from_millis(self.rng.random_range(0..400));
-                if timeout(lifetime, self.attempt(To::Region(&archive.region), &line))
-                    .await
-                    .is_err()
-                {
-                    self.notes.push(format!("killed --{step}"));
-                }
+        Ok(Some(preview["plan"].as_str().context("the preview has no plan")?.to_owned()))
+    }
+
+    /// Applies or cancels a plan. Returns the groups of keys that are left, or `None` after a refusal because of a gap.
+    pub(super) async fn carry_out(
+        &mut self,
+        archive: &Archive<'_>,
+        plan: &str,
+        step: &str,
+    ) -> anyhow::Result<Option<Vec<Vec<String>>>> {
+        let line = format!("undo {} --{step} {plan} --wait=20s -o json", archive.place);
+        if self.rng.random_ratio(1, 4) {
+            let lifetime = Duration::from_millis(self.rng.random_range(0..400));
+            if timeout(lifetime, self.attempt(archive.followed(), &line)).await.is_err() {
+                self.notes.push(format!("killed --{step}"));
             }
-            let Some(result) = self.insist_on_undo(archive, &line).await? else { return Ok(()) };
-            for commit in result["left"].as_array().into_iter().flatten() {
-                let keys = commit["keys"].as_array().into_iter().flatten();
-                let keys = keys.filter_map(|key| Some(key["key"].as_str()?.to_owned()));
-                archive.record(&UndoEvent::Left(keys.collect()));
-            }
-            archive.record(&UndoEvent::Job(job, *phase));
-            self.notes.push(format!("--{step} wrote {}", result["written"]));
-            self.read_regions(archive, table).await;
         }
-        Ok(())
+        let Some(result) = self.insist_on_undo(archive, &line).await? else { return Ok(None) };
+        self.notes.push(format!("--{step} wrote {}", result["written"]));
+        let keys_of = |group: &Value| {
+            let keys = group["keys"].as_array().into_iter().flatten();
+            keys.filter_map(|key| Some(key["key"].as_str()?.to_owned())).collect()
+        };
+        Ok(Some(result["left"].as_array().into_iter().flatten().map(keys_of).collect()))
     }
 
     /// Each write is repeated until it is acknowledged, so none can take effect after the undo.
@@ -483,6 +558,19 @@ impl<'a> Actor<'a> {
         Ok(())
     }
 
+    pub(super) async fn wait_for_erasure(&mut self, namespace: &str, id: &str) {
+        let line = ["erase", "-n", namespace, "--status", id, "--timeout=20s", "-o", "json"];
+        self.until(async |actor| {
+            let node = actor.cluster.layout.nodes_of(&actor.node.region).choose(&mut actor.rng);
+            let output = actor.cluster.try_run(&node.context("no node")?.name, &line).await?;
+            // The code 4 says that it has finished, and that a region has written a key again.
+            let errors = String::from_utf8_lossy(&output.stderr);
+            ensure!(matches!(output.status.code(), Some(0 | 4)), "erasure {id}: {errors}");
+            Ok(())
+        })
+        .await;
+    }
+
     /// Erases a key that a bad job has written, or all keys that differ from it only in the last digit. Then
     /// restores the time before that.
     pub(super) async fn erase_keys(&mut self, copy: &str) -> anyhow::Result<()> {
@@ -491,15 +579,14 @@ impl<'a> Actor<'a> {
         let (table, mut prefix) = damaged.unwrap_or((Table::Registers, "r00".to_owned()));
         let option =
             if self.rng.random() { prefix.pop().map_or("", |_| "--yes --prefix") } else { "" };
-        let erase = format!("erase -n {}", namespace_of(table));
-        let line = format!("{erase} {option} {prefix} --no-wait -o json");
+        let line = format!("erase -n {} {option} {prefix} --no-wait -o json", namespace_of(table));
         let before = archive.now();
         archive.record(&UndoEvent::Erasing { prefix, region: self.node.region.clone() });
         let begun: Value =
             serde_json::from_str(&self.until(async |it| it.attempt(here, &line).await).await)?;
         archive.record(&UndoEvent::ErasureBegun);
         let id = begun["id"].as_str().context("the erasure has no id")?;
-        self.insist(here, &format!("{erase} --status {id}")).await;
+        self.wait_for_erasure(namespace_of(table), id).await;
         archive.record(&UndoEvent::ErasureFinished);
         self.read_regions(archive, table).await;
         self.restore(table, before, copy).await
