@@ -24,11 +24,11 @@ pub struct Delivery {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Delivered {
-    /// `value` is `None` for a deletion, and `seq` for what the sink has read. One actor writes each key.
+    /// `value` is `None` for a deletion, and `dot` for what the sink has read. A dot has region, incarnation and number.
     Change {
         key: String,
         value: Option<u64>,
-        seq: Option<u64>,
+        dot: Option<[u64; 3]>,
     },
     SnapshotCompleted,
 }
@@ -40,7 +40,8 @@ struct Row {
     shard: u64,
     generation: u64,
     all_values: BTreeSet<u64>,
-    seqs: BTreeSet<u64>,
+    /// By region, whose writes have an order.
+    dots: BTreeMap<u64, BTreeSet<[u64; 3]>>,
     /// The values that came as changes, by shard and generation.
     streamed: BTreeMap<(u64, u64), BTreeSet<u64>>,
 }
@@ -113,7 +114,7 @@ impl Receiver {
         time: u64,
         report: &mut Report,
     ) {
-        let Delivered::Change { key, value, seq } = event else {
+        let Delivered::Change { key, value, dot } = event else {
             let old =
                 self.rows.values_mut().filter(|it| it.shard == shard && it.generation < generation);
             old.for_each(|row| row.value = None);
@@ -123,14 +124,15 @@ impl Receiver {
         let row = self.rows.entry(key.clone()).or_default();
         (row.value, row.shard, row.generation) = (value, shard, generation);
         row.all_values.extend(value);
-        row.streamed.entry((shard, generation)).or_default().extend(seq.and(value));
+        row.streamed.entry((shard, generation)).or_default().extend(dot.and(value));
         // A sink that starts again repeats events.
-        if let Some(seq) = seq
-            && row.seqs.insert(seq)
-            && row.seqs.last() != Some(&seq)
+        if let Some(dot) = dot
+            && let dots = row.dots.entry(dot[0]).or_default()
+            && dots.insert(dot)
+            && dots.last() != Some(&dot)
         {
             let ms = time / 1_000_000;
-            let text = format!("{key}: {sink} sent write {seq} after a later one, at {ms} ms");
+            let text = format!("{key}: {sink} sent write {dot:?} after a later one, at {ms} ms");
             report.add_finding(FindingKind::Misdelivered, text);
         }
     }
@@ -205,10 +207,12 @@ mod tests {
         let rev = Some(Revision { shard: 0, term: 1, index: 1 });
         history.events.iter_mut().for_each(|event| event.details.rev = rev);
         for &number in delivered {
-            let (value, seq) = (Some(number).filter(|it| *it != DELETION), Some(number));
+            let value = Some(number).filter(|number| *number != DELETION);
+            // The region is recovered after the second write.
+            let dot = Some(if number <= 2 { [1, 1, number] } else { [1, 2, number - 2] });
             let (generation, event) = match number {
                 SNAPSHOT => (2, Delivered::SnapshotCompleted),
-                _ => (1, Delivered::Change { key: "k".into(), value, seq }),
+                _ => (1, Delivered::Change { key: "k".into(), value, dot }),
             };
             let delivery = Delivery { sink: "us".into(), shard: 0, generation, event };
             append(&mut history, 100, 0, Kind::Info, DELIVER, json!(delivery));
@@ -254,7 +258,7 @@ mod tests {
             ]);
             let rev = Some(Revision { shard: 0, term: 1, index: 1 });
             history.events.iter_mut().for_each(|event| event.details.rev = rev);
-            let read = Delivered::Change { key: "k".into(), value: Some(2), seq: None };
+            let read = Delivered::Change { key: "k".into(), value: Some(2), dot: None };
             for event in [read, Delivered::SnapshotCompleted] {
                 let delivery = Delivery { sink: "us".into(), shard: 1, generation: 1, event };
                 append(&mut history, 100, 0, Kind::Info, DELIVER, json!(delivery));

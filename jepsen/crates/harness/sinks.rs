@@ -186,11 +186,14 @@ fn parse(sink: &str, event: &Value) -> Option<Delivery> {
                 Value::Null => (&event["before"], None),
                 _ => (after, Some(after["value_text"].as_str()?.trim_end().parse().ok()?)),
             };
-            let seq = match (source["snapshot"].as_str()?, source["dot"].as_str()) {
-                ("false", Some(dot)) => Some(dot.rsplit_once(':')?.1.parse().ok()?),
+            let dot = match (source["snapshot"].as_str()?, source["dot"].as_str()) {
+                ("false", Some(dot)) => {
+                    let parts = dot.split(['.', ':']).map(|part| part.parse().ok());
+                    Some(parts.collect::<Option<Vec<u64>>>()?.try_into().ok()?)
+                }
                 _ => None,
             };
-            Delivered::Change { key: row["key"].as_str()?.to_owned(), value, seq }
+            Delivered::Change { key: row["key"].as_str()?.to_owned(), value, dot }
         }
         _ => return None,
     };

@@ -170,6 +170,7 @@ impl Actor<'_> {
                 async |actor: &mut Self| read_people(&actor.client(region).await?, namespace).await;
             let found = self.until(read).await;
             if is_awaited(&found) {
+                self.notes.clear();
                 return found;
             }
             self.notes = vec![format!("{region} has {found:?}")];

@@ -563,9 +563,11 @@ impl<'a> Actor<'a> {
         self.until(async |actor| {
             let node = actor.cluster.layout.nodes_of(&actor.node.region).choose(&mut actor.rng);
             let output = actor.cluster.try_run(&node.context("no node")?.name, &line).await?;
-            // The code 4 says that it has finished, and that a region has written a key again.
+            // The code 4 says that a region has written a key again.
             let errors = String::from_utf8_lossy(&output.stderr);
             ensure!(matches!(output.status.code(), Some(0 | 4)), "erasure {id}: {errors}");
+            let status: Value = serde_json::from_slice(&output.stdout)?;
+            ensure!(status["finished"] == true, "erasure {id}: {errors}");
             Ok(())
         })
         .await;
