@@ -191,6 +191,7 @@ impl Purge {
                 ranges.extend(self.dropped.iter().copied().map(layout::shard_range));
                 ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
                 self.upper_level = UpperLevel::of(store)?;
+                store.divide_level_0()?;
                 self.phase = Phase::Tables(store.steps_over(&ranges)?);
             }
             Phase::Tables(steps) => match steps.front() {

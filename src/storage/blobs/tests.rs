@@ -394,8 +394,8 @@ fn a_compaction_that_meets_a_damaged_blob_fails() {
 
     let (store, _shard) = open(dir.path());
     let mut merge = store.blob_merge().unwrap();
-    // One step for each shard's table.
-    assert!((0..2).any(|_| merge.step().is_err()));
+    // One step for each table with blobs, in each shard and kind.
+    assert!((0..10).any(|_| merge.step().is_err()));
     assert!(store.flush().unwrap_err().is_corruption());
 }
 

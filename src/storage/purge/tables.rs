@@ -21,6 +21,10 @@ use crate::{
     engine::BASE_LEVEL_BYTES,
 };
 
+/// RocksDB has seven levels, and fills them from the last.
+const LAST_LEVEL: i32 = 6;
+/// A merge always leaves out a gap of this size between the files of the higher levels.
+const GAP_BYTES: u64 = 4 << 20;
 /// A smaller store is not worth an [`UpperLevel`].
 const UPPER_LEVEL_STORE_BYTES_MIN: u64 = 1 << 20;
 
@@ -60,11 +64,20 @@ impl Store {
         &self,
         ranges: &[Range<Vec<u8>>],
     ) -> Result<VecDeque<Range<Vec<u8>>>, StorageError> {
+        let joined = self.join_near(ranges, STEP_BYTES);
+        let files =
+            self.table_files()?.into_iter().filter_map(|it| Some((it.start_key?, it.size as u64)));
+        let files: Vec<_> = files.collect();
+        Ok(joined.into_iter().flat_map(|range| split(range, files.clone())).collect())
+    }
+
+    /// Joins the sorted ranges that have less than `gap_bytes` of table files between them.
+    fn join_near(&self, ranges: &[Range<Vec<u8>>], gap_bytes: u64) -> Vec<Range<Vec<u8>>> {
         let mut joined: Vec<Range<Vec<u8>>> = Vec::new();
         for range in ranges {
             let is_near = |end: &Vec<u8>| {
                 range.start <= *end
-                    || self.engine.table_bytes_in(&(end.clone()..range.start.clone())) < STEP_BYTES
+                    || self.engine.table_bytes_in(&(end.clone()..range.start.clone())) < gap_bytes
             };
             match joined.last_mut() {
                 Some(last) if is_near(&last.end) => {
@@ -73,10 +86,7 @@ impl Store {
                 Some(_) | None => joined.push(range.clone()),
             }
         }
-        let files =
-            self.table_files()?.into_iter().filter_map(|it| Some((it.start_key?, it.size as u64)));
-        let files: Vec<_> = files.collect();
-        Ok(joined.into_iter().flat_map(|range| split(range, files.clone())).collect())
+        joined
     }
 
     /// Rewrites the table files that may have removed pairs in `step`. Those in the `erased` ranges need no space.
@@ -90,12 +100,12 @@ impl Store {
         let erased_bytes: u64 = parts.map(|part| self.engine.table_bytes_in(&part)).sum();
         let live_bytes = self.engine.table_bytes_in(step).saturating_sub(erased_bytes);
         check_step_space(live_bytes, self.disk_free_bytes()?)?;
-        self.compact_with(BottommostLevelCompaction::Skip, None, &step.start, &step.end)?;
+        for part in self.parts_to_merge(step)? {
+            self.compact_with(BottommostLevelCompaction::Skip, None, &part.start, &part.end)?;
+        }
 
         let mut files = self.last_level()?;
-        files.retain(|file| {
-            first_key(file) < step.end.as_slice() && step.start.as_slice() <= last_key(file)
-        });
+        files.retain(|file| overlaps(file, step));
         let clean = self.clean_tables()?;
         for run in files.split(|file| clean.contains(name_of(file))) {
             let Some((first, last)) = run.first().zip(run.last()) else { continue };
@@ -107,15 +117,42 @@ impl Store {
         Ok(())
     }
 
+    /// Divides the files of level 0 into smaller ones of the next level, which show where the newer pairs are.
+    pub(super) fn divide_level_0(&self) -> Result<(), StorageError> {
+        check_step_space(0, self.disk_free_bytes()?)?;
+        let files = self.table_files()?;
+        // One key selects its file, and all that overlap it.
+        let first = files.iter().filter(|file| file.level == 0).map(first_key).min();
+        first.map_or(Ok(()), |key| {
+            self.compact_with(BottommostLevelCompaction::Skip, None, key, key)
+        })
+    }
+
+    /// Returns the parts of `step` in which the higher levels have files, including their ends. RocksDB would
+    /// rewrite all that the last level has between two such files, if one compaction had both.
+    fn parts_to_merge(&self, step: &Range<Vec<u8>>) -> Result<Vec<Range<Vec<u8>>>, StorageError> {
+        let mut files = self.table_files()?;
+        files.retain(|file| file.level < LAST_LEVEL);
+        // In a busy store, each part also rewrites the higher levels.
+        let gap_bytes = files.iter().map(|file| file.size as u64).sum::<u64>().min(GAP_BYTES);
+        files.retain(|file| overlaps(file, step));
+        let part_of = |file: &LiveFile| {
+            first_key(file).max(&step.start[..]).to_vec()
+                ..last_key(file).min(&step.end[..]).to_vec()
+        };
+        let mut parts = Vec::from_iter(files.iter().map(part_of));
+        parts.sort_unstable_by(|left, right| left.start.cmp(&right.start));
+        Ok(self.join_near(&parts, gap_bytes))
+    }
+
     pub(super) fn table_files(&self) -> Result<Vec<LiveFile>, StorageError> {
         self.engine.db.live_files().map_err(|error| self.engine.error(None, &error))
     }
 
-    /// Returns the files of the last level that has any, in the order of their keys.
+    /// Returns the files of the last level, in the order of their keys.
     fn last_level(&self) -> Result<Vec<LiveFile>, StorageError> {
         let mut files = self.table_files()?;
-        let level = files.iter().map(|file| file.level).max();
-        files.retain(|file| Some(file.level) == level);
+        files.retain(|file| file.level == LAST_LEVEL);
         files.sort_unstable_by(|left, right| left.start_key.cmp(&right.start_key));
         Ok(files)
     }
@@ -132,6 +169,10 @@ impl Store {
         };
         Ok(text.lines().filter_map(name_if_clean).collect())
     }
+}
+
+fn overlaps(file: &LiveFile, keys: &Range<Vec<u8>>) -> bool {
+    first_key(file) < keys.end.as_slice() && keys.start.as_slice() <= last_key(file)
 }
 
 fn first_key(file: &LiveFile) -> &[u8] {
