@@ -244,6 +244,8 @@ struct Watcher {
     delivered: BTreeSet<Dot>,
     /// By key: the events that the delivered events had seen.
     contexts: BTreeMap<Bytes, VersionVector>,
+    /// By key: its own delivered writes. The context of a record has no writes of other keys.
+    writes: BTreeMap<Bytes, VersionVector>,
     resets: usize,
 }
 
@@ -259,6 +261,7 @@ impl Watcher {
             siblings: BTreeMap::new(),
             delivered: BTreeSet::new(),
             contexts: BTreeMap::new(),
+            writes: BTreeMap::new(),
             resets: 0,
         }
     }
@@ -295,6 +298,7 @@ impl Watcher {
             self.siblings.clear();
             self.delivered.clear();
             self.contexts.clear();
+            self.writes.clear();
             self.earlier.clear();
         }
         for change in changes {
@@ -308,9 +312,10 @@ impl Watcher {
             }
         }
         for (key, record) in step.records {
-            let context = self.contexts.entry(key.clone()).or_default();
-            assert!(record.context().covers_all(context), "an outdated record of {key:?}");
-            context.join(record.context());
+            let writes = self.writes.entry(key.clone()).or_default();
+            assert!(record.context().covers_all(writes), "an outdated record of {key:?}");
+            writes.join(record.context());
+            self.contexts.entry(key.clone()).or_default().join(record.context());
             self.delivered.extend(record.siblings().iter().map(|held| held.dot));
             record.siblings().iter().for_each(|held| self.apply_current(&key, held));
             self.siblings.insert(key, record.siblings().iter().map(|held| held.dot).collect());
@@ -345,6 +350,7 @@ impl Watcher {
         assert!(!context.covers(dot), "{dot} of {:?} follows a write that had seen it", delta.key);
         context.join(seen);
         context.add(dot);
+        self.writes.entry(delta.key.clone()).or_default().add(dot);
         let siblings = self.siblings.entry(delta.key.clone()).or_default();
         siblings.retain(|held| !delta.supersedes.contains(held));
         if delta.sibling.content.is_present() {
