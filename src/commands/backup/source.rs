@@ -192,11 +192,14 @@ impl<'a> Sources<'a> {
         let newest = self.newest(chosen, wanted);
         let latest = latest_period(periods, &newest.0, wanted);
         let mut losses = self.damaged_changes(periods, latest);
-        let Some(latest) = latest else {
-            return (RestorePlan::Stored(Box::new(newest.clone())), losses);
-        };
-        losses.extend(self.writes_elsewhere(periods, latest).await);
-        (RestorePlan::End(Box::new(latest.clone())), losses)
+        // A full backup has all that its region had archived before.
+        let region = latest.map_or(&newest.1.region, |period| &period.summary.region);
+        let archived = latest.or_else(|| last_period_of(periods, region));
+        losses.extend(self.writes_elsewhere(periods, region, archived).await);
+        match latest {
+            Some(period) => (RestorePlan::End(Box::new(period.clone())), losses),
+            None => (RestorePlan::Stored(Box::new(newest.clone())), losses),
+        }
     }
 
     /// The named backup, or the newest that suits the region, and the reasons to doubt that choice.
@@ -317,28 +320,41 @@ impl<'a> Sources<'a> {
         texts
     }
 
-    /// What only the followers of other regions have archived. Times cannot tell that: the horizons of two followers
-    /// always differ, by minutes if they are idle.
-    async fn writes_elsewhere(&self, periods: &[Period], restored: &Period) -> Vec<String> {
+    /// What only the followers of other regions may have archived, also of regions that were fenced since. The restored
+    /// region is known to have all that is `archived`. Times cannot show a loss: the horizons of two followers always
+    /// differ, by minutes if they are idle.
+    async fn writes_elsewhere(
+        &self,
+        periods: &[Period],
+        restored_region: &str,
+        archived: Option<&Period>,
+    ) -> Vec<String> {
         let mut texts = Vec::new();
-        for region in restored.horizons.keys().filter(|name| **name != restored.summary.region) {
-            let own = periods.iter().filter(|period| period.summary.region == *region);
-            let last = own.filter(|period| is_usable(period)).max_by_key(|period| reach(period));
-            let Some(other) = last.filter(|other| restored.until(&[]) < reach(other)) else {
-                continue;
+        let mut regions = BTreeSet::from_iter(periods.iter().map(|period| &*period.summary.region));
+        regions.remove(restored_region);
+        for region in regions {
+            let Some(other) = last_period_of(periods, region) else { continue };
+            let has_more = match archived {
+                Some(own)
+                    if own.horizons.contains_key(region) && reach(other) <= own.until(&[]) =>
+                {
+                    Ok(false)
+                }
+                Some(own) => self.archive.has_writes_beyond(other, own).await,
+                None => Ok(true),
             };
-            match self.archive.has_writes_beyond(other, restored).await {
+            match has_more {
                 Ok(false) => {}
                 Ok(true) => texts.push(format!(
-                    "region {region} has archived writes up to {0} that had not reached the restored region {1}; \
-                     afterwards, get them with `{2} --at {0} --without {3} -n NAMESPACE --as NEW_NAME`",
+                    "region {region} has archived writes up to {0} that may not have reached region \
+                     {restored_region}; afterwards, get them with `{1} --at {0} --without {2} -n NAMESPACE --as NEW_NAME`",
                     show(reach(other)),
-                    restored.summary.region,
                     other.backup,
                     other_regions(other).join(",")
                 )),
-                Err(error) => texts
-                    .push(format!("region {region} may have archived further writes: {error}")),
+                Err(error) => {
+                    texts.push(format!("region {region} may have archived further writes: {error}"))
+                }
             }
         }
         texts
@@ -413,6 +429,11 @@ fn begun_ms(name: &str) -> u64 {
 /// The time up to which a period has all that its own region had acknowledged.
 fn reach(period: &Period) -> u64 {
     period.horizons.get(&period.summary.region).map_or(0, |horizon| horizon.ms)
+}
+
+fn last_period_of<'a>(periods: &'a [Period], region: &str) -> Option<&'a Period> {
+    let own = periods.iter().filter(|period| period.summary.region == region);
+    own.filter(|period| is_usable(period)).max_by_key(|period| reach(period))
 }
 
 fn other_regions(period: &Period) -> Vec<String> {

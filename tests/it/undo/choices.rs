@@ -164,10 +164,19 @@ async fn the_backup_of_a_cluster_with_another_chosen_id_is_restored_only_by_its_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_write_that_only_another_region_has_archived_needs_consent() {
+async fn one_write_that_only_another_region_has_archived_needs_consent_until_it_arrives() {
+    restore_without_a_write_of_eu(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_write_that_only_a_fenced_region_has_archived_needs_consent() {
+    restore_without_a_write_of_eu(true).await;
+}
+
+async fn restore_without_a_write_of_eu(is_fenced: bool) {
     let world = World::start_with(&US_AND_EU, |_| {}).await;
     let place = Place::of(&world.cluster, "us");
-    let _follower = place.follow("").await;
+    let follower = place.follow("").await;
     let line = format!("backup follow {} --interval 200ms", place.folder.path().display());
     let in_eu = world.cluster.command("eu", &line).spawn();
     in_eu.wait_for_output("can be restored").await;
@@ -191,9 +200,18 @@ async fn one_write_that_only_another_region_has_archived_needs_consent() {
     wait_until("us has archived more", async || restore(&later).await.code == Some(0)).await;
     restore("--as copy").await.fails(4, "region eu has archived writes");
 
-    world.heal();
-    place.wait_for(&moment().await).await;
-    restore("--as copy").await.succeeds();
-    assert_eq!(keys(&world.client("us"), "copy").await, ["late"]);
+    if is_fenced {
+        world.cluster.command("us", "ctl region fence eu --accept outage,loss").await.reports();
+        place.wait_for(&moment().await).await;
+        restore("--as copy").await.fails(4, "region eu has archived writes");
+        drop(follower);
+        place.run("backup create", "").await.succeeds();
+        restore("--as copy").await.fails(4, "region eu has archived writes");
+    } else {
+        world.heal();
+        place.wait_for(&moment().await).await;
+        restore("--as copy").await.succeeds();
+        assert_eq!(keys(&world.client("us"), "copy").await, ["late"]);
+    }
     world.stop().await;
 }
