@@ -507,11 +507,16 @@ impl Watcher {
         self.wait_for_client().await?;
         let own = &mut self.feeds[index];
         // Only now, because a token has a key for each snapshot that has begun.
-        if self.maybe_begun.remove(&own.id) {
-            own.rewind(own.cursor().after_unknown_pages(&self.request.filter));
+        let unbegun = self.maybe_begun.remove(&own.id).then(|| own.cursor().clone());
+        if let Some(cursor) = &unbegun {
+            own.rewind(cursor.after_unknown_pages(&self.request.filter));
         }
         let (batch, _memory) = self.reserve_batch(index).await?;
         let moved = batch.moved;
+        if let Some(cursor) = unbegun.filter(|_| !moved) {
+            self.maybe_begun.insert(self.feeds[index].id);
+            self.feeds[index].rewind(cursor);
+        }
         if self.reset_inherited(index, &batch).await? {
             return Ok(true);
         }

@@ -178,6 +178,7 @@ impl Webhook {
         };
         if let Some(renewed) = self.files.renew(monitor, read) {
             *self = Self { has_delivered: self.has_delivered, ..renewed };
+            monitor.update(|progress| progress.report.receiver_hash = self.hash());
         }
         let Message { id, body } = match (self.options.format, events) {
             (WebhookFormat::Standard, [event]) => Message::standard(event),
