@@ -28,6 +28,8 @@ pub struct ErasureSearches {
     pub reach: Reach,
     /// The release level at which the shard writes.
     pub level: u32,
+    /// Writes that the shard had applied before it heard of the erasures.
+    pub unheard: VersionVector,
 }
 
 /// A record with a value, of a key that an erasure covers.
@@ -118,7 +120,9 @@ impl ErasureSearches {
             else {
                 return Ok(None);
             };
-            Ok(erasures.covers_copy(rule, &write.key, &write.sibling).then_some(write.sibling.dot))
+            let is_covered = erasures.covers_copy(rule, &write.key, &write.sibling)
+                || Some(write.kept_at) <= erasures.of_record(rule, &write.key);
+            Ok(is_covered.then_some(write.sibling.dot))
         })
     }
 
@@ -136,6 +140,7 @@ impl ErasureSearches {
     /// The changes up to `frontier` that lose something in this step.
     pub fn changes(&self, step: Erased, frontier: VersionVector) -> Search<ErasedChange> {
         let (erasures, rule) = (Arc::clone(&self.erasures), self.rule);
+        let unheard = self.unheard.clone();
         Search::new(&self.store, self.range(Kind::Change), move |shard, key, value| {
             let (mut removed, mut kept) = (Vec::new(), 0);
             let mut keys = Keys::new(shard.id);
@@ -145,7 +150,7 @@ impl ErasureSearches {
                 for delta in change.deltas.iter().filter(|_| frontier.covers(change.last())) {
                     let record =
                         || shard.read_record(&mut keys, erasures.namespace(), &delta.key, false);
-                    if erasures.erases_logged(step, rule, delta, record)? {
+                    if erasures.erases_logged(step, &unheard, rule, delta, record)? {
                         seqs.push(delta.sibling.dot.seq);
                     }
                 }

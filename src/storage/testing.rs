@@ -951,7 +951,9 @@ pub(crate) fn assert_caches_match(shard: &ShardStore, state: &MemoryState) {
         assert_eq!(shard.changes(namespace, actor, seq, 1).is_ok(), erased.is_none());
         assert!(!shard.trimmed(namespace).covers(change.last()));
         let written = shard.logged_write(namespace, change.last()).unwrap();
-        assert_eq!(written.as_ref(), change.deltas.last().filter(|_| erased.is_none()));
+        let last = change.deltas.last().unwrap();
+        let is_known = erased.is_none() || last.sibling.content != Content::Tombstone;
+        assert_eq!(written.as_ref(), is_known.then_some(last));
     }
     for request in (0..3).flat_map(|client| (0..6).map(move |number| request_id(client, number))) {
         assert_eq!(shard.request_result(request).unwrap().as_ref(), state.requests.get(&request));

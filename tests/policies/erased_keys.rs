@@ -569,3 +569,74 @@ async fn the_call_erases_the_restored_copies_or_nothing() {
     assert_eq!((reply.deleted_keys, &*reply.copies[0].namespace), (2, "old"));
     cluster.stop().await;
 }
+
+/// Registers a reader of `default` at its present position. Returns its token.
+async fn register_reader(client: &Client) -> bytes::Bytes {
+    let mut stream = client.namespace("default").watch().stream();
+    let token = stream.next().await.unwrap().map(|_| stream.token().clone()).unwrap();
+    let start = Some(pb::watch_request::Start::ResumeToken(token.clone()));
+    let watch = Some(pb::WatchRequest { namespace: "default".into(), start, ..Default::default() });
+    let request = pb::KeepChangesRequest { reader: "search".into(), watch, release: false };
+    client.admin().keep_changes(request).await.unwrap();
+    token
+}
+
+/// The values of the next changes after a token.
+async fn next_values(
+    client: &Client,
+    token: bytes::Bytes,
+    count: usize,
+) -> Vec<Option<bytes::Bytes>> {
+    let (mut stream, mut values) =
+        (client.namespace("default").watch().resume(token).stream(), Vec::new());
+    while values.len() < count {
+        match stream.next().await.unwrap().unwrap().event {
+            WatchEvent::Change(change) => values.push(change.value().cloned()),
+            WatchEvent::Reset { .. } => panic!("the log was trimmed"),
+            _ => {}
+        }
+    }
+    values
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_that_is_away_does_not_get_the_value_of_a_region_that_was_away() {
+    let world = World::start_with(&PAIR, |_| {}).await;
+    world.cluster.wait_for_newest_level().await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    let token = register_reader(&us).await;
+    world.cut_off("eu");
+    eu.namespace("default").put("ada", "secret").await.unwrap();
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    let id = erase(&us, "default", Selection::Key("ada".into())).await;
+    wait_for(&us, ("default", &id), &[ErasureState::Cleared, ErasureState::Running]).await;
+    world.heal();
+    wait_for(&us, ("default", &id), &[ErasureState::Cleared, ErasureState::Finished]).await;
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert_eq!(next_values(&us, token, 2).await, [None, None]);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_keeps_the_deletion_while_another_region_has_an_older_level() {
+    let world = World::start_with(&PAIR, |config| {
+        if config.region == "eu" {
+            tombolo_testing::at_level(config, 5);
+        }
+    })
+    .await;
+    let us = world.client("us");
+    let erase_ada = async || us.admin().erase("default", Selection::Key("ada".into())).await;
+    us.namespace("default").put("ada", "secret").ack_regions(1).await.unwrap();
+    let token = register_reader(&us).await;
+    let id = repeat_until("the erasure begins", erase_ada, Result::is_ok)
+        .await
+        .unwrap()
+        .erasure
+        .unwrap()
+        .id;
+    wait_for(&us, ("default", &id), &[ErasureState::Running, ErasureState::Finished]).await;
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert_eq!(next_values(&us, token, 1).await, [None]);
+    world.stop().await;
+}

@@ -12,6 +12,7 @@ use crate::{
     change::Change,
     codec::variants,
     record::{Content, Delta, Record, Rule},
+    vector::VersionVector,
 };
 
 /// What a change has lost of some of its writes.
@@ -44,7 +45,8 @@ impl Delta {
 }
 
 impl ErasureSet {
-    /// Whether a logged write has something to lose in this step. `read_record` reads the record of its key.
+    /// Whether a logged write has something to lose in this step. The shard had applied the `unheard` writes before it
+    /// heard of these erasures. `read_record` reads the record of the write's key.
     ///
     /// In the last step, the write's time does not matter, because its region's clock may have been ahead.
     ///
@@ -53,14 +55,16 @@ impl ErasureSet {
     pub fn erases_logged<E>(
         &self,
         step: Erased,
+        unheard: &VersionVector,
         rule: Rule,
         delta: &Delta,
         read_record: impl FnOnce() -> Result<Option<Record>, E>,
     ) -> Result<bool, E> {
         let write = &delta.sibling;
         let until = if delta.is_erased() { None } else { self.of_record(rule, &delta.key) };
+        let is_earlier = |until| written_at(write) <= until || unheard.covers(write.dot);
         let is_covered = match step {
-            Erased::Values => until.is_some() && write.content.has_value(),
+            Erased::Values => write.content.has_value() && until.is_some_and(is_earlier),
             Erased::Keys => until.is_some() || self.has_expired(write),
         };
         if !is_covered {
@@ -68,9 +72,6 @@ impl ErasureSet {
         }
         let record = read_record()?.unwrap_or_default();
         let is_held = record.siblings().iter().any(|held| held.dot == write.dot);
-        Ok(match step {
-            Erased::Values => !is_held && (record.is_dead() || Some(written_at(write)) <= until),
-            Erased::Keys => !is_held || record.is_dead(),
-        })
+        Ok(!is_held || (step == Erased::Keys && record.is_dead()))
     }
 }

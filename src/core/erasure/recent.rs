@@ -53,10 +53,18 @@ impl RecentErasures {
         now: HybridTime,
         keys: impl Iterator<Item = &'a [u8]>,
     ) -> Option<HybridTime> {
+        self.known_ahead_of(now, keys).max(Some(self.forgotten).filter(|&time| now <= time))
+    }
+
+    /// The same, without the erasures that are forgotten.
+    pub fn known_ahead_of<'a>(
+        &self,
+        now: HybridTime,
+        keys: impl Iterator<Item = &'a [u8]>,
+    ) -> Option<HybridTime> {
         if self.latest < now {
             return None;
         }
-        let times = keys.filter_map(|key| self.known.erased_until(key));
-        Some(times.fold(self.forgotten, HybridTime::max)).filter(|&time| now <= time)
+        keys.filter_map(|key| self.known.erased_until(key)).max().filter(|&time| now <= time)
     }
 }

@@ -188,6 +188,7 @@ fn a_write_must_exceed_the_erasures_of_its_keys_even_after_they_are_forgotten() 
     assert!(Some(ms(100)) <= ahead(&recent, 50, "ada/street"));
     assert_eq!(ahead(&recent, 9000, "9999"), Some(ms(10_199)));
     assert_eq!(ahead(&recent, 9000, "bob"), None);
+    assert_eq!(recent.known_ahead_of(ms(50), [&b"bob"[..]].into_iter()), None);
 }
 
 #[test]

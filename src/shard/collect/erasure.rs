@@ -15,6 +15,7 @@ use tombolo_core::{
     annex::AnnexChange,
     catalog::Namespace,
     erasure::{Erased, ErasureMarks, ErasureSet},
+    level,
     readers::ERASURE_WAIT_MS,
 };
 use tombolo_tasks::Pass;
@@ -34,6 +35,8 @@ const BEHIND_TIME: Duration = Duration::from_secs(600);
 struct Moment {
     erasures: VersionVector,
     frontier: VersionVector,
+    /// What the shard had applied before it heard of the erasures, as far as this leader knows.
+    unheard: VersionVector,
     at: Instant,
 }
 
@@ -60,6 +63,8 @@ struct Finishing {
     begun: HybridTime,
     /// The last changes with erased keys, once the last values are deleted.
     last_changes: Option<VersionVector>,
+    /// Whether the values are removed, while the keys wait for a reader.
+    has_cleared: bool,
 }
 
 /// The waits of each namespace, and the term and the incarnation in which they have begun.
@@ -118,8 +123,9 @@ impl Steps<'_> {
     async fn delete(&self, marks: &ErasureMarks, waits: &mut Waits) -> Result<(), ShardError> {
         let (id, made) = (self.namespace.id, &self.listed.made);
         waits.swept.join(&marks.finished);
+        let mut unheard = VersionVector::new();
         if !waits.swept.covers_all(made) {
-            let unheard = self.shard.frontier(id);
+            let frontier = self.shard.frontier(id);
             let (mut erasures, searches) = self.read_erasures(&waits.swept, made).await?;
             if self.has_part(&searches.erasures) {
                 return Ok(());
@@ -129,14 +135,18 @@ impl Steps<'_> {
             erasures.retain(|erasure| {
                 !marks.deleted.covers(erasure.id) && !marks.cleared.covers(erasure.id)
             });
-            let rewritten = self.rewritten(&erasures, swept.kept, &unheard);
+            let rewritten = self.rewritten(&erasures, swept.kept, &frontier);
             if !rewritten.is_empty() {
                 self.note(ErasureMarks { rewritten, ..marks.clone() }).await?;
+            }
+            // Otherwise, the frontier also covers writes that have seen earlier erasures.
+            if marks.deleted.covers_all(&waits.swept) && marks.deleted == marks.cleared {
+                unheard = frontier;
             }
             waits.swept.join(made);
             waits.expired_until = waits.expired_until.max(searches.erasures.expired_until());
         }
-        let moment = || self.moment(waits.swept.clone());
+        let moment = || Moment { unheard: unheard.clone(), ..self.moment(waits.swept.clone()) };
         if !marks.cleared.covers_all(&waits.swept) {
             waits.uncleared.get_or_insert_with(moment);
         }
@@ -146,11 +156,11 @@ impl Steps<'_> {
         if marks.deleted.covers_all(&waits.swept) || self.finds_any(expired).await? {
             return Ok(());
         }
-        let Moment { erasures, frontier, .. } = waits.unacknowledged.get_or_insert_with(moment);
-        if self.shard.acknowledged_by_all(id).covers_all(frontier) {
-            self.erase_logged_values(&self.searches(&marks.deleted, erasures).await?, frontier)
-                .await?;
-            self.note(ErasureMarks { deleted: erasures.clone(), ..marks.clone() }).await?;
+        let moment = waits.unacknowledged.get_or_insert_with(moment);
+        if self.shard.acknowledged_by_all(id).covers_all(&moment.frontier) {
+            let searches = self.searches_at(&marks.deleted, moment).await?;
+            self.erase_logged_values(&searches, &moment.frontier).await?;
+            self.note(ErasureMarks { deleted: moment.erasures.clone(), ..marks.clone() }).await?;
             waits.unacknowledged = None;
         }
         Ok(())
@@ -166,9 +176,11 @@ impl Steps<'_> {
         let ready = self.holders().fold(marks.deleted.clone(), |all, it| all.meet(&deleted_by(it)));
         if finishing.is_none() && !marks.finished.covers_all(&ready) {
             let (moment, begun) = (self.moment(ready), HybridTime::ZERO);
-            *finishing = Some(Finishing { moment, begun, last_changes: None });
+            *finishing = Some(Finishing { moment, begun, last_changes: None, has_cleared: false });
         }
-        let Some(Finishing { moment, begun, last_changes }) = finishing else { return Ok(()) };
+        let Some(Finishing { moment, begun, last_changes, has_cleared }) = finishing else {
+            return Ok(());
+        };
         // This also waits for the last writes of regions that are fenced or have left, which delete nothing.
         let stable = LateLimit::of(shard, id).await?.restrict(&shard.collectable(id).0);
         let may_regain = shard.store().incomplete_namespaces().contains(&id);
@@ -191,8 +203,9 @@ impl Steps<'_> {
             return Ok(());
         }
         if self.awaits_reader(upto, *begun).await? {
-            // Only the keys have to wait.
-            return self.clear(marks, moment).await.map(drop);
+            // Only the keys have to wait. A holder may have brought more values since the shard has cleared.
+            *has_cleared = *has_cleared || self.clear(marks, &marks.finished, moment).await?;
+            return Ok(());
         }
         // Expired values are not worth a gap in a continuous backup, but later erasures of keys must not wait for them.
         let pending = self.searches(&marks.finished, &self.listed.made).await?;
@@ -225,17 +238,27 @@ impl Steps<'_> {
         let spares_linked = peers.stable(id, frontier, linked) == *frontier;
         let patience =
             if !unlinked.is_empty() && spares_linked { UNLINKED_TIME } else { BEHIND_TIME };
-        if patience <= at.elapsed() && self.clear(marks, moment).await? {
+        if patience <= at.elapsed() && self.clear(marks, &marks.cleared, moment).await? {
             *uncleared = None;
         }
         Ok(())
     }
 
-    /// Removes the copies of values that the shard had at a moment. Returns false if that has to wait.
-    async fn clear(&self, marks: &ErasureMarks, moment: &Moment) -> Result<bool, ShardError> {
+    /// Removes the copies of values that the shard had at a moment, for the erasures beyond `after`. Returns false if that
+    /// has to wait.
+    async fn clear(
+        &self,
+        marks: &ErasureMarks,
+        after: &VersionVector,
+        moment: &Moment,
+    ) -> Result<bool, ShardError> {
         let Moment { erasures, frontier, .. } = moment;
-        let searches = self.searches(&marks.cleared, erasures).await?;
-        if self.finds_any(searches.staged()).await? {
+        let searches = self.searches_at(after, moment).await?;
+        // Readers can register before all regions have the level, and would lose the deletions with the values.
+        let begun = searches.erasures.last_time().unwrap_or_default();
+        if (searches.level < level::ERASED_LOGS && self.awaits_reader(frontier, begun).await?)
+            || self.finds_any(searches.staged()).await?
+        {
             return Ok(false);
         }
         // Expired values are not worth a repair, or a gap in a continuous backup.
@@ -278,7 +301,8 @@ impl Steps<'_> {
     }
 
     fn moment(&self, erasures: VersionVector) -> Moment {
-        Moment { erasures, frontier: self.shard.frontier(self.namespace.id), at: Instant::now() }
+        let frontier = self.shard.frontier(self.namespace.id);
+        Moment { erasures, frontier, unheard: VersionVector::new(), at: Instant::now() }
     }
 
     async fn note(&self, marks: ErasureMarks) -> Result<(), ShardError> {

@@ -44,13 +44,14 @@ impl Shard {
 
     /// See [`Write::erased_until`]. `now` is the write's timestamp.
     pub(crate) fn erased_until(&self, write: &Write, now: HybridTime) -> Option<HybridTime> {
-        let ahead_in = |recent: &RecentErasures| {
-            recent.ahead_of(now, write.written_keys().map(|key| &key[..]))
-        };
+        let keys = || write.written_keys().map(|key| &key[..]);
         let view = self.topology().policies.current();
         let listed = view.key_erasures.get(&write.namespace);
-        let listed = listed.and_then(|listed| listed.recent.as_deref()).and_then(ahead_in);
-        let deleted = self.inner.deletions_ahead.read().get(&write.namespace).and_then(ahead_in);
+        let listed = listed.and_then(|listed| listed.recent.as_ref()?.ahead_of(now, keys()));
+        // One prefix can have very many records. Its entry follows them, and covers no other key.
+        let deletions = self.inner.deletions_ahead.read();
+        let deleted =
+            deletions.get(&write.namespace).and_then(|recent| recent.known_ahead_of(now, keys()));
         listed.max(deleted).filter(|_| level::ERASED_LOGS <= self.topology().written_level())
     }
 }

@@ -111,7 +111,12 @@ fn additions_that_continue_an_erased_total_count_from_level_6_on() {
 
 impl Regions {
     /// Takes a step of an erasure of `k` in the log of region 1, and returns that log.
-    fn erase_log(&mut self, erased: Erased, until: HybridTime) -> Vec<Change> {
+    fn erase_log(
+        &mut self,
+        erased: Erased,
+        until: HybridTime,
+        unheard: &VersionVector,
+    ) -> Vec<Change> {
         let (rule, state) = (self.0, self.at(1));
         let mut erasures = ErasureSet::new(NS);
         erasures.add(Selection::key(NS, b"k"), until);
@@ -119,7 +124,7 @@ impl Regions {
         for change in state.changes.values() {
             let deltas = change.deltas.iter().filter(|delta| {
                 erasures
-                    .erases_logged(erased, rule, delta, || state.record(NS, &delta.key))
+                    .erases_logged(erased, unheard, rule, delta, || state.record(NS, &delta.key))
                     .unwrap()
             });
             let seqs = Vec::from_iter(deltas.map(|delta| delta.sibling.dot.seq));
@@ -137,22 +142,26 @@ fn a_log_without_the_erased_values_still_leads_to_the_data_and_then_loses_the_ke
     under_every_rule(|regions| {
         let rule = regions.0;
         regions.write(1, 10, "1", None);
-        regions.write(1, 20, "2", None);
-        regions.erase(1, ms(30));
+        // By a clock that was ahead.
+        regions.write(1, 35, "2", None);
+        regions.erase(1, HybridTime::MAX);
+        let unheard = regions.at(1).frontier(NS);
         regions.write(1, 40, "4", None);
+        regions.write(1, 50, "", None);
+        regions.write(1, 60, "6", None);
         let values_in = |log: &[Change]| {
             let writes = log.iter().flat_map(|change| &change.deltas).map(|delta| &delta.sibling);
             let values = writes.filter(|write| write.content.is_present());
             BTreeSet::from_iter(values.map(|write| write.time.physical_ms()))
         };
-        let log = regions.erase_log(Erased::Values, ms(30));
-        assert_eq!(values_in(&log), [40].into(), "{rule:?}");
+        let log = regions.erase_log(Erased::Values, ms(30), &unheard);
+        assert_eq!(values_in(&log), [40, 60].into(), "{rule:?}");
         ingest(regions.at(3), 3, rule, log);
         assert_eq!(regions.at(3).tree(NS).root(), regions.at(1).tree(NS).root(), "{rule:?}");
 
-        let log = regions.erase_log(Erased::Keys, ms(30));
+        let log = regions.erase_log(Erased::Keys, ms(30), &unheard);
         let mut writes = log.iter().flat_map(|change| &change.deltas);
-        assert!(writes.all(|delta| delta.is_erased() == (delta.sibling.time < ms(40))), "{rule:?}");
+        assert!(writes.all(|delta| delta.is_erased() == (delta.sibling.time < ms(60))), "{rule:?}");
     });
 }
 

@@ -15,7 +15,7 @@ use tombolo_core::{
 };
 use tombolo_storage::{ErasedChange, ErasureSearches, Search};
 
-use super::Steps;
+use super::{Moment, Steps};
 use crate::{
     collect::{
         PROPOSAL_TIMEOUT, TOMBSTONES_PER_COMMAND, commands, ledger::CONFLICTS_PER_COMMAND, pace,
@@ -24,8 +24,8 @@ use crate::{
     error::ShardError,
 };
 
-/// Replicas rewrite each of these changes, which may be large.
-const CHANGES_PER_COMMAND: usize = 16;
+/// A step of the search limits their size.
+const CHANGES_PER_COMMAND: usize = 512;
 
 /// The result of a search for erased values.
 #[derive(Default)]
@@ -45,7 +45,17 @@ impl Steps<'_> {
         Ok(self.read_erasures(after, upto).await?.1)
     }
 
-    /// The same, with those erasures.
+    /// For the erasures of a moment that `after` does not cover.
+    pub(super) async fn searches_at(
+        &self,
+        after: &VersionVector,
+        moment: &Moment,
+    ) -> Result<ErasureSearches, ShardError> {
+        let searches = self.searches(after, &moment.erasures).await?;
+        Ok(ErasureSearches { unheard: moment.unheard.clone(), ..searches })
+    }
+
+    /// As [`searches`](Self::searches), with those erasures.
     pub(super) async fn read_erasures(
         &self,
         after: &VersionVector,
@@ -62,6 +72,7 @@ impl Steps<'_> {
             erasures: Arc::new(erasures),
             reach,
             level: self.shard.topology().written_level(),
+            unheard: VersionVector::new(),
         };
         Ok((list, searches))
     }
