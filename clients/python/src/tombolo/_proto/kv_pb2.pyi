@@ -268,7 +268,7 @@ class IndexPosition(_message.Message):
     def __init__(self, values: _Optional[_Iterable[_Union[IndexValue, _Mapping]]] = ..., key: _Optional[bytes] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ("namespace", "key", "value", "context", "expire_time", "ttl", "request_id", "session_token", "ack_regions", "oversized")
+    __slots__ = ("namespace", "key", "value", "context", "expire_time", "ttl", "request_id", "session_token", "ack_regions", "oversized", "client_number")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -279,6 +279,7 @@ class PutRequest(_message.Message):
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ACK_REGIONS_FIELD_NUMBER: _ClassVar[int]
     OVERSIZED_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     key: bytes
     value: _types_pb2.Value
@@ -289,7 +290,8 @@ class PutRequest(_message.Message):
     session_token: bytes
     ack_regions: int
     oversized: bool
-    def __init__(self, namespace: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[_Union[_types_pb2.Value, _Mapping]] = ..., context: _Optional[bytes] = ..., expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ..., oversized: _Optional[bool] = ...) -> None: ...
+    client_number: int
+    def __init__(self, namespace: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[_Union[_types_pb2.Value, _Mapping]] = ..., context: _Optional[bytes] = ..., expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ..., oversized: _Optional[bool] = ..., client_number: _Optional[int] = ...) -> None: ...
 
 class PutResponse(_message.Message):
     __slots__ = ("context", "session_token", "conflict", "dot", "write_time", "hybrid_time", "revision")
@@ -310,20 +312,22 @@ class PutResponse(_message.Message):
     def __init__(self, context: _Optional[bytes] = ..., session_token: _Optional[bytes] = ..., conflict: _Optional[bool] = ..., dot: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., write_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., hybrid_time: _Optional[int] = ..., revision: _Optional[_Union[_types_pb2.Revision, _Mapping]] = ...) -> None: ...
 
 class DeleteRequest(_message.Message):
-    __slots__ = ("namespace", "key", "context", "request_id", "session_token", "ack_regions")
+    __slots__ = ("namespace", "key", "context", "request_id", "session_token", "ack_regions", "client_number")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ACK_REGIONS_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     key: bytes
     context: bytes
     request_id: _types_pb2.RequestId
     session_token: bytes
     ack_regions: int
-    def __init__(self, namespace: _Optional[str] = ..., key: _Optional[bytes] = ..., context: _Optional[bytes] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ...) -> None: ...
+    client_number: int
+    def __init__(self, namespace: _Optional[str] = ..., key: _Optional[bytes] = ..., context: _Optional[bytes] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ..., client_number: _Optional[int] = ...) -> None: ...
 
 class DeleteResponse(_message.Message):
     __slots__ = ("context", "session_token", "conflict", "dot", "write_time", "hybrid_time", "revision")
@@ -374,7 +378,7 @@ class Operation(_message.Message):
     def __init__(self, field_path: _Optional[_Iterable[str]] = ..., counter_add: _Optional[int] = ..., set_add: _Optional[_Union[_types_pb2.SetValue, _Mapping]] = ..., set_remove: _Optional[_Union[_types_pb2.SetValue, _Mapping]] = ..., assign: _Optional[bytes] = ..., enable: _Optional[bool] = ..., maximum: _Optional[bytes] = ..., minimum: _Optional[bytes] = ..., delete: _Optional[_Union[Remove, _Mapping]] = ..., merge_patch: _Optional[bytes] = ..., counter_touch: _Optional[_Union[Touch, _Mapping]] = ..., expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class MutateRequest(_message.Message):
-    __slots__ = ("namespace", "key", "operations", "context", "request_id", "session_token", "ack_regions")
+    __slots__ = ("namespace", "key", "operations", "context", "request_id", "session_token", "ack_regions", "client_number")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     OPERATIONS_FIELD_NUMBER: _ClassVar[int]
@@ -382,6 +386,7 @@ class MutateRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ACK_REGIONS_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     key: bytes
     operations: _containers.RepeatedCompositeFieldContainer[Operation]
@@ -389,7 +394,8 @@ class MutateRequest(_message.Message):
     request_id: _types_pb2.RequestId
     session_token: bytes
     ack_regions: int
-    def __init__(self, namespace: _Optional[str] = ..., key: _Optional[bytes] = ..., operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., context: _Optional[bytes] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ...) -> None: ...
+    client_number: int
+    def __init__(self, namespace: _Optional[str] = ..., key: _Optional[bytes] = ..., operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., context: _Optional[bytes] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ..., client_number: _Optional[int] = ...) -> None: ...
 
 class MutateResponse(_message.Message):
     __slots__ = ("value", "context", "session_token", "dot", "revision", "results", "write_time", "hybrid_time")
@@ -492,7 +498,7 @@ class Touch(_message.Message):
     def __init__(self) -> None: ...
 
 class CommitRequest(_message.Message):
-    __slots__ = ("namespace", "checks", "writes", "request_id", "session_token", "ack_regions", "attempt", "batch", "undo_plan", "cancelled_plan", "oversized")
+    __slots__ = ("namespace", "checks", "writes", "request_id", "session_token", "ack_regions", "attempt", "batch", "undo_plan", "cancelled_plan", "oversized", "client_number")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     CHECKS_FIELD_NUMBER: _ClassVar[int]
     WRITES_FIELD_NUMBER: _ClassVar[int]
@@ -504,6 +510,7 @@ class CommitRequest(_message.Message):
     UNDO_PLAN_FIELD_NUMBER: _ClassVar[int]
     CANCELLED_PLAN_FIELD_NUMBER: _ClassVar[int]
     OVERSIZED_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     checks: _containers.RepeatedCompositeFieldContainer[Check]
     writes: _containers.RepeatedCompositeFieldContainer[Write]
@@ -515,7 +522,8 @@ class CommitRequest(_message.Message):
     undo_plan: int
     cancelled_plan: int
     oversized: bool
-    def __init__(self, namespace: _Optional[str] = ..., checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[Write, _Mapping]]] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ..., attempt: _Optional[_Union[TransactionAttempt, _Mapping]] = ..., batch: _Optional[bool] = ..., undo_plan: _Optional[int] = ..., cancelled_plan: _Optional[int] = ..., oversized: _Optional[bool] = ...) -> None: ...
+    client_number: int
+    def __init__(self, namespace: _Optional[str] = ..., checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[Write, _Mapping]]] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ..., attempt: _Optional[_Union[TransactionAttempt, _Mapping]] = ..., batch: _Optional[bool] = ..., undo_plan: _Optional[int] = ..., cancelled_plan: _Optional[int] = ..., oversized: _Optional[bool] = ..., client_number: _Optional[int] = ...) -> None: ...
 
 class TransactionAttempt(_message.Message):
     __slots__ = ("turn", "duration_ms", "can_wait")
