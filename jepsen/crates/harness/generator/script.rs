@@ -273,12 +273,7 @@ impl Script {
 
     /// The workload's operations per second. Histories should rather be many than long.
     pub(crate) fn rate(&self) -> u64 {
-        match (self.is_light, self.is_followed) {
-            (false, _) => 50,
-            (true, false) => 20,
-            // Its erasures make the history long.
-            (true, true) => 6,
-        }
+        if self.is_light { 20 } else { 50 }
     }
 
     /// Saves processor time, and keeps all actions.

@@ -309,7 +309,7 @@ impl Actor<'_> {
         };
         let Some(left) = self.carry_out(archive, &plan, "apply").await? else { return Ok(()) };
         let left = left.concat();
-        self.notes.push(format!("rule {rule}, left {left:?}"));
+        self.notes.push(format!("rule {rule}"));
         for (twins, (is_damaged, right)) in pairs.iter().zip(expected) {
             let key = &twins.keys[0];
             if left.contains(key) {

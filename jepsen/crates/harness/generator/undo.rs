@@ -436,6 +436,9 @@ impl<'a> Actor<'a> {
         }
         let Some(result) = self.insist_on_undo(archive, &line).await? else { return Ok(None) };
         self.notes.push(format!("--{step} wrote {}", result["written"]));
+        if result["left"] != json!([]) {
+            self.notes.push(format!("left {}", result["left"]));
+        }
         let keys_of = |group: &Value| {
             let keys = group["keys"].as_array().into_iter().flatten();
             keys.filter_map(|key| Some(key["key"].as_str()?.to_owned())).collect()
