@@ -153,6 +153,18 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
 
 /// Fails unless the keys have left all regions.
 fn verdict(status: &GetErasureResponse, id: &str, namespace: &str) -> Result<(), Failure> {
+    // A fenced region delays no other one, but it keeps the values until it returns.
+    let running = status.regions.iter().filter(|region| match region.state() {
+        ErasureState::Excluded => !region.waits_for.is_empty(),
+        state => state != ErasureState::Finished && !is_finished(status),
+    });
+    let names = Vec::from_iter(running.map(|region| &*region.region)).join(", ");
+    if !is_finished(status) || !names.is_empty() {
+        return Err(Failure::Unreachable(format!(
+            "the erasure has not finished in {names}, and continues: follow it with `tombolo erase --status {id} -n \
+             {namespace}`"
+        )));
+    }
     let rewriters = status.regions.iter().filter(|region| region.written_again);
     let rewriters = Vec::from_iter(rewriters.map(|region| &*region.region)).join(", ");
     if !rewriters.is_empty() {
@@ -161,19 +173,7 @@ fn verdict(status: &GetErasureResponse, id: &str, namespace: &str) -> Result<(),
              value is kept, and may repeat erased data: read the keys, and repeat the erasure if they must go"
         )));
     }
-    // A fenced region delays no other one, but it keeps the values until it returns.
-    let running = status.regions.iter().filter(|region| match region.state() {
-        ErasureState::Excluded => !region.waits_for.is_empty(),
-        state => state != ErasureState::Finished && !is_finished(status),
-    });
-    let names = Vec::from_iter(running.map(|region| &*region.region)).join(", ");
-    if is_finished(status) && names.is_empty() {
-        return Ok(());
-    }
-    Err(Failure::Unreachable(format!(
-        "the erasure has not finished in {names}, and continues: follow it with `tombolo erase --status {id} -n \
-         {namespace}`"
-    )))
+    Ok(())
 }
 
 /// The names of the copies that restores have made of a namespace, as far as the user may list them.

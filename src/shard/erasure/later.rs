@@ -52,6 +52,10 @@ impl Shard {
         let deletions = self.inner.deletions_ahead.read();
         let deleted =
             deletions.get(&write.namespace).and_then(|recent| recent.known_ahead_of(now, keys()));
-        listed.max(deleted).filter(|_| level::ERASED_LOGS <= self.topology().written_level())
+        let until = listed
+            .max(deleted)
+            .filter(|_| level::ERASED_LOGS <= self.topology().written_level())?;
+        // Restores and undos know an erasure's time only in milliseconds.
+        HybridTime::new(until.physical_ms() + 1, 0)
     }
 }

@@ -162,7 +162,10 @@ impl Amendments {
         let until = self.erasures_of(namespace.id).filter_map(|set| set.erased_until(&key)).max();
         let Some(until) = until else { return Ok(false) };
         let made = self.made;
-        let is_old = |held: &Sibling| credible(written_at(held), made) <= until.physical_ms();
+        let is_old = |held: &Sibling| {
+            credible(written_at(held), made) <= until.physical_ms()
+                && !is_raised_above(written_at(held), until.physical_ms())
+        };
         let is_erased = |held: &Sibling| is_old(held) && held.content.is_present();
         let erased = siblings(diff).filter(|held| is_erased(held)).count();
         *self.amended.erased.entry(namespace.id.0).or_default() += erased as u64;
@@ -238,6 +241,15 @@ fn siblings(diff: &mut RecordDiff) -> impl Iterator<Item = &mut Sibling> {
         SiblingDiff::Whole(held) => Some(held),
         SiblingDiff::Known(_) => None,
     })
+}
+
+/// An erasure's first deletions are made within so many milliseconds after its time.
+pub const ERASURE_CALL_MS: u64 = 6000;
+
+/// Whether a leader has given a write this time, instead of that of its clock, because the write follows an erasure.
+pub const fn is_raised_above(time: HybridTime, erasure_ms: u64) -> bool {
+    let ms = time.physical_ms();
+    0 < time.logical() && erasure_ms < ms && ms - erasure_ms <= ERASURE_CALL_MS
 }
 
 /// A time after the backup is of a clock that was ahead, so the value may be older than the backup.

@@ -52,7 +52,7 @@ mod verify;
 
 use std::path::PathBuf;
 
-pub use amendments::{Amended, Amendments};
+pub use amendments::{Amended, Amendments, ERASURE_CALL_MS, is_raised_above};
 pub use backup::{Backup, Begin, Summary, begun_at};
 pub use chain::{BaseObjects, Chain, Cursor, Extent, Horizon, ObjectSizes, Segment, SegmentIndex};
 pub use choice::{Choice, choose, choose_for_restore};

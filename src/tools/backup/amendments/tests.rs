@@ -113,6 +113,17 @@ fn a_backup_from_before_an_erasure_keeps_no_value_that_a_wrong_clock_has_dated_l
 }
 
 #[test]
+fn a_value_stays_that_has_seen_an_erasure_from_a_clock_that_was_ahead() {
+    let mut erased = ErasureSet::new(NamespaceId::DEFAULT);
+    erased.add(Selection::prefix(NamespaceId::DEFAULT, b"ada/"), hybrid(3_600_000));
+    let mut amendments = amendments(Removals::default());
+    amendments.add_erasures(NamespaceId::DEFAULT.0, vec![erased]);
+    let later = Sibling { time: hybrid(3_600_001).next(), ..write(2, Content::value("v")) };
+    let stored = records(vec![record("ada/city", vec![later])]);
+    assert_eq!(apply(&mut amendments, NamespaceId::DEFAULT, stored.clone()), stored);
+}
+
+#[test]
 fn only_what_has_expired_since_the_restored_time_gets_the_new_deadline() {
     let new = SystemTime::now() + Duration::from_secs(60);
     let future = millis(new) + 60_000;
