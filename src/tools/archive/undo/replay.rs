@@ -67,7 +67,7 @@ pub(super) struct Replay {
     /// All writes before the present event, and the kept ones among them.
     all_writes: VersionVector,
     kept_writes: VersionVector,
-    /// Under `lww` and `siblings`, what the writes had seen that are not kept, or that follow such a write.
+    /// What the writes that are not kept had seen; under `lww` and `siblings`, also the writes that follow them.
     causes: Timeline<()>,
     /// The records that other writes have changed.
     touched: BTreeSet<Bytes>,
@@ -170,6 +170,19 @@ impl Replay {
         self.erased.is_some_and(|erased| ms <= erased)
     }
 
+    fn is_event_erased(&self, event: &Event) -> bool {
+        let Some(erased) = self.erased else { return false };
+        let mut writes = event.writes.iter().map(|write| &write.0.sibling);
+        if event.purpose == Purpose::Upkeep
+            && writes.clone().all(|write| !write.content.is_present() && !write.content.is_expiry())
+        {
+            // The erasure's own deletions follow its time. They remove values of any time.
+            return event.not_before <= erased + tombolo_backup::ERASURE_CALL_MS;
+        }
+        event.not_before <= erased
+            && !writes.any(|write| tombolo_backup::is_raised_above(write.time, erased))
+    }
+
     /// The erased writes that are still in effect, because the erasure is running, or had ended before their clock got there.
     fn lingering(&self) -> impl Iterator<Item = &(Bytes, Dot, bool)> {
         self.erased_writes.iter().filter(|(key, dot, _)| {
@@ -241,7 +254,7 @@ impl Replay {
         if self.left.is_some() {
             return;
         }
-        let is_erased = self.is_erased(event.not_before);
+        let is_erased = self.is_event_erased(event);
         let is_addition = event
             .writes
             .iter()
@@ -273,7 +286,17 @@ impl Replay {
         if self.rule == Rule::Json {
             self.add_edits(event, class).unwrap_or_else(|reason| self.leave(reason));
         }
-        if !self.rule.is_typed() && (class != Class::Kept || self.has_seen_other(event)) {
+        let has_seen_other = self.has_seen_other(event);
+        if self.rule.is_typed()
+            && self.rule != Rule::Json
+            && class == Class::Kept
+            && has_seen_other
+            && event.purpose != Purpose::Upkeep
+            && self.needs_intent(event)
+        {
+            self.leave(LACKS_INTENT);
+        }
+        if class != Class::Kept || (has_seen_other && !self.rule.is_typed()) {
             self.causes.add(event.dot(), &event.seen, ());
         }
         match class {
@@ -319,29 +342,18 @@ impl Replay {
             return Ok(());
         }
         let has_seen_other = self.has_seen_other(event);
-        if let Some(element) = &element
-            && class == Class::Kept
+        if class == Class::Kept
             && has_seen_other
-            && event.purpose != Purpose::Upkeep
+            && let Some(element) = &element
+            && let Some(intent @ Intent { kind: IntentKind::Clear(depth), .. }) =
+                event.intent_of(write)
         {
-            match (event.intent_of(write), &write.sibling.content) {
-                (Some(intent @ Intent { kind: IntentKind::Clear(depth), .. }), _) => {
-                    return self.clear(
-                        event,
-                        write,
-                        intent,
-                        element.path.get(..*depth).unwrap_or_default(),
-                    );
-                }
-                // These depend on their contexts.
-                (
-                    None,
-                    Content::Tombstone
-                    | Content::CounterTombstone { .. }
-                    | Content::Value { expire: Some(_), .. },
-                ) => return Err(LACKS_INTENT),
-                _ => {}
-            }
+            return self.clear(
+                event,
+                write,
+                intent,
+                element.path.get(..*depth).unwrap_or_default(),
+            );
         }
         if let Some(Element { path, part: Part::Share(owner), .. }) = element {
             let counter = self.counters.entry(path).or_default();
@@ -350,9 +362,11 @@ impl Replay {
         match self.rule {
             _ if class != Class::Kept => {}
             Rule::Siblings => self.keep_sibling(event, write)?,
+            // A deletion that has found no value, and has changed nothing.
+            Rule::Lww if write.sibling.content.is_expiry() && !has_seen_other => {}
             Rule::Lww => {
-                let context =
-                    self.context_of(event, write).filter(|_| event.purpose != Purpose::Upkeep);
+                let is_limited = has_seen_other && event.purpose != Purpose::Upkeep;
+                let context = self.context_of(event, write).filter(|_| is_limited);
                 let kept = self.kept.get(&write.key).map_or(&[][..], Vec::as_slice);
                 if let Some(sibling) = self.touches.adapt(event, write, context.as_ref(), kept)? {
                     self.keep(event, write, None, sibling);
@@ -377,9 +391,50 @@ impl Replay {
     fn context_of(&self, event: &Event, write: &Delta) -> Option<VersionVector> {
         let context = match event.intent_of(write) {
             Some(intent) => intent.context.clone()?,
-            None => VersionVector::new(),
+            // Under `lww`, and in a write of an element, a value is also replaced if it was not read.
+            None if self.rule == Rule::Lww
+                || (self.rule.is_typed() && write.sibling.content.is_present()) =>
+            {
+                VersionVector::new()
+            }
+            None => {
+                let mut replaced = VersionVector::new();
+                write.supersedes.iter().for_each(|&dot| replaced.add(dot));
+                replaced
+            }
         };
         Some(self.causes.with_causes(context))
+    }
+
+    /// Whether an event has seen a kept value of a record which another write has removed from the actual record.
+    fn misses_value(&self, event: &Event, key: &Bytes) -> bool {
+        let actual = self.actual.get(key).map_or(&[][..], Record::siblings);
+        self.kept.get(key).into_iter().flatten().any(|held| {
+            event.seen.covers(held.dot)
+                && !held.content.has_expired(event.made)
+                && actual.iter().all(|other| other.dot != held.dot)
+        })
+    }
+
+    /// Whether the unknown context of a kept write of elements matters. Any deletion may have been one of the whole key.
+    fn needs_intent(&self, event: &Event) -> bool {
+        let mut writes = event
+            .writes
+            .iter()
+            .map(|write| &write.0)
+            .filter(|write| event.intent_of(write).is_none());
+        let deletes = writes.clone().any(|write| {
+            matches!(write.sibling.content, Content::Tombstone | Content::CounterTombstone { .. })
+        });
+        match deletes {
+            true => {
+                !self.counters.is_empty()
+                    || self.touched.iter().any(|key| self.misses_value(event, key))
+            }
+            false => writes.any(|write| {
+                write.sibling.content.expire().is_some() && self.misses_value(event, &write.key)
+            }),
+        }
     }
 
     fn has_seen_removed(&self, event: &Event) -> bool {

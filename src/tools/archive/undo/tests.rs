@@ -472,6 +472,22 @@ fn the_reversal_of_a_repeated_addition_shares_the_fate_of_that_addition() {
 }
 
 #[test]
+fn without_intents_a_later_removal_leaves_a_set_only_if_a_good_element_is_missing() {
+    for (bad, left) in [(Action::Insert("z".into()), 0), (Action::Remove("x".into()), 1)] {
+        let mut world = World::new(Rule::Set);
+        world.has_intents = false;
+        let good = ["x", "y"].map(|member| ("app", Action::Insert(member.into())));
+        for (user, action) in
+            good.into_iter().chain([("bad", bad), ("app", Action::Remove("y".into()))])
+        {
+            world.write(0, &change(&world, user, "a", (&[], action), None));
+        }
+        assert_eq!(finish(&mut world, &plans(&[("bad", true)]), 1).len(), left);
+        assert_eq!(read(&world, 0, "a"), ["[Set([b\"x\"])]", "[]"][left]);
+    }
+}
+
+#[test]
 fn a_document_with_many_later_patches_is_repaired() {
     let patch = |user, text: String| (user, edit(Edit::patch(document(text.as_bytes()))), None);
     let mut writes = vec![patch("app", r#"{"f":1}"#.into()), patch("bad", r#"{"f":null}"#.into())];
@@ -654,6 +670,37 @@ fn a_write_that_is_stamped_before_its_backup_does_not_count_as_erased_by_that_st
 }
 
 #[test]
+fn good_writes_that_follow_an_erasure_stay_although_their_clock_is_behind() {
+    let mut world = World::new(Rule::Counter);
+    world.erased = Some(START_MS + 3_600_000);
+    for (user, amount) in [("app", 100), ("bad", 5), ("app", 20)] {
+        let write = change(&world, user, "a", (&[], Action::Add(amount)), None);
+        let erased_until = HybridTime::new(START_MS + 3_600_001, 0);
+        world.write(0, &Write { erased_until, ..write });
+    }
+    assert_eq!(finish(&mut world, &plans(&[("bad", true)]), 1).len(), 0);
+    assert_eq!(read(&world, 0, "a"), "[Counter(120)]");
+}
+
+#[test]
+fn an_erased_value_does_not_return_if_it_and_the_bad_write_are_dated_after_the_erasure() {
+    let mut world = World::new(Rule::Lww);
+    world.skew[0] = 3_600_000;
+    for user in ["app", "bad"] {
+        world.write(0, &change(&world, user, "a", (&[], Action::Assign(user.into())), None));
+    }
+    world.settle();
+    let erased = world.now;
+    world.now += 5;
+    world.erased = Some(u64::from(u32::MAX) << 15);
+    world.erase(1, &"a".into());
+    world.erased = Some(erased);
+    world.settle();
+    finish(&mut world, &plans(&[("bad", true)]), 1);
+    assert!(!read(&world, 0, "a").contains("app"));
+}
+
+#[test]
 fn a_bad_write_with_a_time_before_an_erasure_takes_no_later_good_write_with_it() {
     let outcome = |rule, good, bad| {
         let mut world = World::new(rule);
@@ -669,5 +716,5 @@ fn a_bad_write_with_a_time_before_an_erasure_takes_no_later_good_write_with_it()
         (0, "[Counter(100)]".into())
     );
     let [good, bad] = ["good", "bad"].map(|value| Action::Assign(value.into()));
-    assert_eq!(outcome(Rule::Lww, good, bad), (1, r#"{b"bad"}"#.into()));
+    assert_eq!(outcome(Rule::Lww, good, bad), (0, r#"{b"good"}"#.into()));
 }

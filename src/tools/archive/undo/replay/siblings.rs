@@ -1,11 +1,6 @@
 //! The rule `siblings`, under which a write replaces only what its client has read.
 
-use tombolo_core::{
-    intent::IntentKind,
-    ledger::Cause,
-    record::{Delta, Sibling},
-    stamp::Purpose,
-};
+use tombolo_core::{intent::IntentKind, ledger::Cause, record::Delta, stamp::Purpose};
 
 use super::{EMPTY_CONTEXT, Event, LACKS_INTENT, Replay, has_seen, names};
 
@@ -20,35 +15,27 @@ impl Replay {
         if has_seen_other {
             self.check_sibling(event, write)?;
         }
-        let mut context = self.context_of(event, write);
-        let is_empty = context.as_ref().is_some_and(|context| context.is_empty());
-        if let Some(context) = context.as_mut().filter(|_| is_empty) {
-            // Without an intent, the replaced values show what the client has read.
-            write.supersedes.iter().for_each(|&dot| context.add(dot));
-            *context = self.causes.with_causes(context.clone());
-        }
+        let context = self.context_of(event, write);
         self.keep(event, write, context.as_ref(), write.sibling.clone());
-        // The client may have read the key after the tombstone of such a value was collected.
-        let is_hidden = |held: &Sibling| {
-            !held.content.has_expired(event.made)
-                && self.actual[&write.key].siblings().iter().all(|other| other.dot != held.dot)
-        };
-        let is_in_doubt = is_empty
-            && has_seen_other
-            && event.purpose != Purpose::Upkeep
-            && self.seen_values(event, write).iter().any(is_hidden);
-        if is_in_doubt { Err(EMPTY_CONTEXT) } else { Ok(()) }
-    }
-
-    fn seen_values(&self, event: &Event, write: &Delta) -> Vec<Sibling> {
-        let values = self.kept.get(&write.key).into_iter().flatten();
-        values.filter(|held| has_seen(event, write, held.dot)).cloned().collect()
+        if !has_seen_other
+            || event.purpose == Purpose::Upkeep
+            || !self.misses_value(event, &write.key)
+        {
+            return Ok(());
+        }
+        match event.intent_of(write) {
+            None => Err(LACKS_INTENT),
+            // The client may have read the key after the tombstone of the missing value was collected.
+            Some(_) if context.is_some_and(|context| context.is_empty()) => Err(EMPTY_CONTEXT),
+            Some(_) => Ok(()),
+        }
     }
 
     /// Fails if a write, which has seen one that is not kept, depends on all the values that it has found.
     fn check_sibling(&self, event: &Event, write: &Delta) -> Result<(), &'static str> {
         let content = &write.sibling.content;
-        let found = self.seen_values(event, write);
+        let values = self.kept.get(&write.key).into_iter().flatten();
+        let found = Vec::from_iter(values.filter(|held| has_seen(event, write, held.dot)).cloned());
         if event.purpose == Purpose::Upkeep {
             let is_same = found.len() == write.supersedes.len() + write.evicted.dots.len()
                 && found.iter().all(|held| names(write, held));

@@ -316,7 +316,7 @@ fn compare_with_the_good_writes(rule: Rule, mix: Mix, seed: u64) -> Result<(usiz
     }
     let users = [("bad", true), ("worse", true)];
     let mut damaged = 0;
-    let mut left = Vec::new();
+    let mut left_count = 0;
     for own in 1..=1 + seed % 2 {
         let known = &users[..usize::try_from(own).unwrap()];
         twins.steps(15, None);
@@ -341,7 +341,12 @@ fn compare_with_the_good_writes(rule: Rule, mix: Mix, seed: u64) -> Result<(usiz
             twins.worlds[0] = real;
         }
         twins.worlds[1].settle();
-        left.extend(finish(&mut twins.worlds[0], &plans(known), own));
+        let mut left = finish(&mut twins.worlds[0], &plans(known), own);
+        left_count += left.len();
+        // A plan lists only the keys of which it selects a write.
+        for earlier in 1..own {
+            left.extend(finish(&mut twins.worlds[0], &plans(known), earlier));
+        }
         twins.note("the undo ends");
         for key in KEYS.into_iter().filter(|key| !left.contains(&Bytes::from(*key))) {
             if let Some(region) = (0..3).find(|&region| twins.differs(region, key)) {
@@ -354,17 +359,17 @@ fn compare_with_the_good_writes(rule: Rule, mix: Mix, seed: u64) -> Result<(usiz
             }
         }
     }
-    Ok((damaged, left.len()))
+    Ok((damaged, left_count))
 }
 
 fn seeds() -> std::ops::Range<u64> {
     0..std::env::var("UNDO_SEEDS").map_or(sized(10, 400), |text| text.parse().unwrap())
 }
 
-/// `percents`: for each mix, how many keys may be left for a hundred damaged ones.
-fn holds_for(rule: Rule, percents: [usize; 3]) {
+/// `percents`: for the mixes with intents, how many keys may be left for a hundred damaged ones.
+fn holds_for(rule: Rule, percents: [usize; 2]) {
     let mut failures = Vec::new();
-    for (mix, percent) in [Mix::Plain, Mix::Full, Mix::WithoutIntents].into_iter().zip(percents) {
+    for (position, mix) in [Mix::Plain, Mix::Full, Mix::WithoutIntents].into_iter().enumerate() {
         let mut damaged = 0;
         let mut left = 0;
         for seed in seeds() {
@@ -378,9 +383,9 @@ fn holds_for(rule: Rule, percents: [usize; 3]) {
         }
         let counts = format!("{rule:?}, {mix:?}: {damaged} keys were damaged, and {left} left");
         println!("{counts}");
-        // A few histories can only show that some keys are repaired.
-        let percent = if damaged < 100 { 99 } else { percent };
-        failures.extend((damaged == 0 || damaged * percent < left * 100).then_some(counts));
+        let is_too_many =
+            percents.get(position).is_some_and(|percent| (damaged * percent).div_ceil(100) < left);
+        failures.extend((damaged == 0 || is_too_many).then_some(counts));
     }
     failures.sort_by_key(String::len);
     let shortest = failures[..failures.len().min(5)].join("\n\n");
@@ -389,37 +394,37 @@ fn holds_for(rule: Rule, percents: [usize; 3]) {
 
 #[test]
 fn registers_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Lww, [0, 5, 50]);
+    holds_for(Rule::Lww, [0, 5]);
 }
 
 #[test]
 fn flags_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Flag, [0, 0, 99]);
+    holds_for(Rule::Flag, [0, 0]);
 }
 
 #[test]
 fn counters_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Counter, [0, 0, 99]);
+    holds_for(Rule::Counter, [0, 0]);
 }
 
 #[test]
 fn siblings_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Siblings, [30, 30, 99]);
+    holds_for(Rule::Siblings, [10, 30]);
 }
 
 #[test]
 fn sets_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Set, [0, 0, 99]);
+    holds_for(Rule::Set, [0, 0]);
 }
 
 #[test]
 fn maps_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Map, [0, 0, 99]);
+    holds_for(Rule::Map, [0, 0]);
 }
 
 #[test]
 fn documents_become_what_the_good_writes_make_them() {
-    holds_for(Rule::Json, [0, 30, 99]);
+    holds_for(Rule::Json, [0, 20]);
 }
 
 #[test]
