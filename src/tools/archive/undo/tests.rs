@@ -702,19 +702,22 @@ fn an_erased_value_does_not_return_if_it_and_the_bad_write_are_dated_after_the_e
 
 #[test]
 fn a_bad_write_with_a_time_before_an_erasure_takes_no_later_good_write_with_it() {
-    let outcome = |rule, good, bad| {
+    let outcome = |rule, good, bad, erasure_age_ms: u32| {
         let mut world = World::new(rule);
-        world.erased = Some(START_MS - 1000);
+        world.erased = Some(START_MS - u64::from(erasure_age_ms));
         world.write(1, &change(&world, "app", "a", (&[], good), None));
         world.settle();
-        world.skew[2] = -2000;
+        world.skew[2] = -2 * i64::from(erasure_age_ms);
         world.write(2, &change(&world, "bad", "a", (&[], bad), None));
         (finish(&mut world, &plans(&[("bad", true)]), 1).len(), read(&world, 0, "a"))
     };
     assert_eq!(
-        outcome(Rule::Counter, Action::Add(100), Action::Add(5)),
+        outcome(Rule::Counter, Action::Add(100), Action::Add(5), 1000),
         (0, "[Counter(100)]".into())
     );
     let [good, bad] = ["good", "bad"].map(|value| Action::Assign(value.into()));
-    assert_eq!(outcome(Rule::Lww, good, bad), (0, r#"{b"good"}"#.into()));
+    let listed = outcome(Rule::Lww, good.clone(), bad.clone(), 10_000);
+    assert_eq!(listed, (1, r#"{b"bad"}"#.into()));
+    // Here, the write's time shows that it has followed the erasure.
+    assert_eq!(outcome(Rule::Lww, good, bad, 1000), (0, r#"{b"good"}"#.into()));
 }
