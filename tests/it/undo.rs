@@ -284,6 +284,27 @@ async fn a_restore_leaves_out_an_erased_value_of_a_region_whose_clock_was_ahead(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_keeps_what_a_region_whose_clock_is_ahead_has_written_after_its_erasure() {
+    let (cluster, us, eu) = Cluster::start_pair(2).await;
+    cluster.wait_for_newest_level().await;
+    let [_, there] = create(&us, &eu, "people", Rule::Lww).await;
+    let set_clock = |ms| cluster.nodes[1].running().shards().clock().set_offset_ms(ms);
+    set_clock(3_600_000);
+    cluster.command("eu", "erase ada -n people --no-wait").await.succeeds();
+    set_clock(3_660_000);
+    there.put("ada", "later").ack_regions(1).await.unwrap();
+    tombolo_testing::wait_until("us has the erasure", async || {
+        !us.admin().erasures("people").await.unwrap().list().is_empty()
+    })
+    .await;
+    let place = Place::of(&cluster, "us");
+    place.run("backup create", "").await.succeeds();
+    place.run("backup restore", "-n people --as copy").await.succeeds();
+    assert_eq!(texts(&us, "copy").await["ada"], "later");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_undo_succeeds_only_when_the_good_writes_behind_a_stopped_link_are_visible_everywhere() {
     let (cluster, us, eu) = Cluster::start_pair(2).await;
     cluster.wait_for_newest_level().await;

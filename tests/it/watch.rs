@@ -374,6 +374,27 @@ async fn a_copy_that_is_newer_than_the_token_of_its_snapshot_misses_no_deletion(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_token_of_a_snapshot_that_waits_for_its_region_has_no_keys() {
+    let world = tombolo_testing::world::World::start_with(&US_AND_EU, |_| {}).await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    let prefix = "p".repeat(2000);
+    world.cut_off("eu");
+    for number in 0..20 {
+        us.namespace("default").put(format!("{prefix}{number}"), "v").await.unwrap();
+    }
+    let snapshot = |client| watch(client, "default").prefix(prefix.clone());
+    let token = open(snapshot(&us).snapshot()).await.token().clone();
+    let mut stream = open(snapshot(&eu).resume(token)).await;
+    for _ in 0..3 {
+        let event = stream.next().await.unwrap().unwrap().event;
+        assert!(matches!(event, WatchEvent::Checkpoint { .. }), "{event:?}");
+        assert!(stream.token().len() < prefix.len(), "{}", stream.token().len());
+    }
+    drop(stream);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resuming_after_the_logs_were_trimmed_resets_the_shards_and_sends_a_snapshot() {
     let mut cluster = Cluster::start_configured(&US_AND_EU, 2, |config| {
         frequent_cleanup(config);

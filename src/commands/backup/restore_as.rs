@@ -98,6 +98,7 @@ pub(super) async fn restore_namespace(
             .amendments
             .add_erasures(source.id, erasures_of(client, options, source.id).await?);
     }
+    Box::pin(deviations.amendments.read_heard(backup, summary)).await?;
     let patient = client.reconnect(|config| {
         // The region decides which values are too large.
         (config.max_message_bytes, config.attempt_timeout) = (usize::MAX, ATTEMPT_TIMEOUT);

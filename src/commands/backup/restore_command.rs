@@ -17,7 +17,7 @@ use super::{
     connect, open, open_target,
     restore::restore_region,
     restore_as::{RestoreAs, restore_namespace},
-    source::{Sources, Wanted},
+    source::{Sources, Wanted, was_made_by},
 };
 use crate::connection::{Connection, DEFAULT_NAMESPACE};
 use crate::consent::{Consent, Consequence, Harm};
@@ -72,11 +72,18 @@ impl RestoreCommand<'_> {
             return Err(Failure::Usage(text.to_owned()));
         }
         let identities = self.identity.map(Identities::read).transpose()?;
+        let mut other_namespaces = Vec::new();
+        if new_namespace.is_some() {
+            let listed = client.admin().list_namespaces().await?.into_iter();
+            other_namespaces
+                .extend(listed.filter(|other| other.name != namespace).map(|other| other.id));
+        }
         let wanted = Wanted {
             name: self.name,
             at: self.at,
             without: self.without,
             namespace: new_namespace.map(|_| namespace),
+            other_namespaces: &other_namespaces,
             cluster: &cluster,
             fills_member,
         };
@@ -92,10 +99,7 @@ impl RestoreCommand<'_> {
         let is_own = cluster.cluster_id == summary.cluster_id;
         let may_list_erasures = new_namespace.is_some() && may_list_erasures(&client).await?;
         // The other regions repeat all erasures, and supply the users, roles and tokens.
-        // Only the region that has made the backup can tell that its cluster was not restored since.
-        let has_made_it =
-            is_own && summary.region == cluster.region && !summary.is_of_namesake(&cluster);
-        let cluster_knows = fills_member || (may_list_erasures && has_made_it);
+        let cluster_knows = fills_member || (may_list_erasures && was_made_by(&summary, &cluster));
         let (removals, mut harms) = match cluster_knows {
             true => (Removals::default(), Vec::new()),
             false => Box::pin(sources.removals_after(&source, new_namespace.is_some())).await,
@@ -111,6 +115,9 @@ impl RestoreCommand<'_> {
             None => [begun_at(backup.name()).unwrap_or(summary.completed()), summary.completed()],
         };
         let mut amendments = Amendments::new(removals, made);
+        if new_namespace.is_none() {
+            Box::pin(amendments.read_heard(&backup, &summary)).await?;
+        }
         if matches!(self.at, Some(RestoreTime::At(_))) || self.revive_for.is_some() {
             amendments.revive(made[0], self.revive_for.map(|ttl| SystemTime::now() + ttl));
         }

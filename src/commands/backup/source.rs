@@ -41,6 +41,8 @@ pub(super) struct Wanted<'a> {
     pub(super) without: &'a [String],
     /// With `--as`, the namespace that is restored.
     pub(super) namespace: Option<&'a str>,
+    /// With `--as`, the ids of the namespaces that have other names in that region.
+    pub(super) other_namespaces: &'a [u32],
     /// The region into which it is restored.
     pub(super) cluster: &'a GetClusterResponse,
     /// Whether all data is restored into a region that has others.
@@ -195,7 +197,7 @@ impl<'a> Sources<'a> {
         // A full backup has all that its region had archived before.
         let region = latest.map_or(&newest.1.region, |period| &period.summary.region);
         let archived = latest.or_else(|| last_period_of(periods, region));
-        losses.extend(self.writes_elsewhere(periods, region, archived).await);
+        losses.extend(self.writes_elsewhere(periods, region, archived, wanted).await);
         match latest {
             Some(period) => (RestorePlan::End(Box::new(period.clone())), losses),
             None => (RestorePlan::Stored(Box::new(newest.clone())), losses),
@@ -328,6 +330,7 @@ impl<'a> Sources<'a> {
         periods: &[Period],
         restored_region: &str,
         archived: Option<&Period>,
+        wanted: &Wanted<'_>,
     ) -> Vec<String> {
         let mut texts = Vec::new();
         let mut regions = BTreeSet::from_iter(periods.iter().map(|period| &*period.summary.region));
@@ -340,7 +343,11 @@ impl<'a> Sources<'a> {
                 {
                     Ok(false)
                 }
-                Some(own) => self.archive.has_writes_beyond(other, own).await,
+                Some(own) => {
+                    let has_same_ids = was_made_by(&own.summary, wanted.cluster);
+                    let unwanted = if has_same_ids { wanted.other_namespaces } else { &[] };
+                    self.archive.has_writes_beyond(other, own, unwanted).await
+                }
                 None => Ok(true),
             };
             match has_more {
@@ -420,6 +427,13 @@ impl<'a> Sources<'a> {
         let (backup, summary) = state.open(self.target, self.identities).await?;
         Ok(removals.read(&backup, &summary).await?)
     }
+}
+
+/// Only the region that has made a backup can tell that its cluster was not restored since.
+pub(super) fn was_made_by(summary: &Summary, cluster: &GetClusterResponse) -> bool {
+    summary.cluster_id == cluster.cluster_id
+        && summary.region == cluster.region
+        && !summary.is_of_namesake(cluster)
 }
 
 fn begun_ms(name: &str) -> u64 {

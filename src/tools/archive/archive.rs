@@ -163,8 +163,8 @@ impl<'a> Archive<'a> {
         })
     }
 
-    /// Whether the end of a period has writes that the end of `restored` lacks, in the namespaces that both follow. It needs
-    /// no private key.
+    /// Whether the end of a period has writes that the end of `restored` lacks, in the namespaces that both follow,
+    /// except the `unwanted` ones. It needs no private key.
     ///
     /// # Errors
     /// If the last segments cannot be read.
@@ -172,8 +172,9 @@ impl<'a> Archive<'a> {
         &self,
         period: &Period,
         restored: &Period,
+        unwanted: &[u32],
     ) -> Result<bool, Error> {
-        Ok(self.end_of(period).await?.exceeds(&self.end_of(restored).await?))
+        Ok(self.end_of(period).await?.exceeds(&self.end_of(restored).await?, unwanted))
     }
 
     async fn end_of(&self, period: &Period) -> Result<Position, Error> {

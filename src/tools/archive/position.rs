@@ -87,9 +87,9 @@ impl Position {
             .unwrap_or_default()
     }
 
-    /// Whether this has writes that another region's position lacks, in the namespaces that both have. One of the
-    /// regions may have split further.
-    pub(crate) fn exceeds(&self, other: &Self) -> bool {
+    /// Whether this has writes that another region's position lacks, in the namespaces that both have, except the
+    /// `unwanted` ones. One of the regions may have split further.
+    pub(crate) fn exceeds(&self, other: &Self, unwanted: &[u32]) -> bool {
         let exceeds_in = |shard: u32, namespace: u32| {
             let own = shard_id(shard);
             let is_related = |id| self.tree.is_within(id, own) || self.tree.is_within(own, id);
@@ -100,9 +100,10 @@ impl Position {
             let writes = self.frontier(shard, namespace);
             related.into_iter().any(|id| !other.frontier(id, namespace).covers_all(&writes))
         };
-        self.cursors
-            .iter()
-            .any(|(&shard, cursors)| cursors.keys().any(|&namespace| exceeds_in(shard, namespace)))
+        self.cursors.iter().any(|(&shard, cursors)| {
+            let mut wanted = cursors.keys().filter(|namespace| !unwanted.contains(namespace));
+            wanted.any(|&namespace| exceeds_in(shard, namespace))
+        })
     }
 
     /// Reads the next changes of a shard, with the options in `request`. If the shard has split, its children take its
@@ -186,9 +187,10 @@ mod tests {
     #[test]
     fn one_write_of_a_common_namespace_exceeds_a_position_also_across_a_split() {
         let restored = position(&[(0, 16, 5)]);
-        assert!(position(&[(0, 16, 6)]).exceeds(&restored));
-        assert!(!position(&[(0, 16, 5), (0, 17, 9)]).exceeds(&restored));
+        assert!(position(&[(0, 16, 6)]).exceeds(&restored, &[]));
+        assert!(!position(&[(0, 16, 5), (0, 17, 9)]).exceeds(&restored, &[]));
+        assert!(!position(&[(0, 16, 6)]).exceeds(&restored, &[16]));
         let split = position(&[(1, 16, 5), (2, 16, 6)]);
-        assert!(split.exceeds(&restored) && !restored.exceeds(&split));
+        assert!(split.exceeds(&restored, &[]) && !restored.exceeds(&split, &[]));
     }
 }

@@ -23,7 +23,7 @@ use tombolo_core::{
 use tombolo_proto::v1::{BackupItems, ExportShardResponse, export_shard_response::Body};
 
 use crate::{
-    Removals, is_missing, millis,
+    Backup, BackupError, Removals, Summary, is_missing, millis,
     values::now,
     verify::{restore, rule_of},
 };
@@ -32,6 +32,8 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 pub struct Amendments {
     erasures: BTreeMap<NamespaceId, Vec<ErasureSet>>,
+    /// The erasures that the restored state itself records.
+    heard: BTreeMap<NamespaceId, ErasureSet>,
     access: BTreeMap<Bytes, BTreeMap<tombolo_core::Dot, Bytes>>,
     /// When the backup began, and when it was complete, in milliseconds since the Unix epoch.
     made: (u64, u64),
@@ -76,6 +78,24 @@ impl Amendments {
     /// Also leaves out what these erasures select in a namespace of the backup.
     pub fn add_erasures(&mut self, namespace: u32, erasures: Vec<ErasureSet>) {
         self.erasures.entry(NamespaceId(namespace)).or_default().extend(erasures);
+    }
+
+    /// Reads which erasures the restored state records. Its region has dated its later writes after those. Call it
+    /// when all erasures are added.
+    ///
+    /// # Errors
+    /// If a part of the catalog's shard is damaged.
+    pub async fn read_heard(
+        &mut self,
+        backup: &Backup<'_>,
+        summary: &Summary,
+    ) -> Result<(), BackupError> {
+        if self.erasures.values().flatten().any(ErasureSet::has_keys) {
+            let mut own = Removals::default();
+            own.read(backup, summary).await?;
+            self.heard = own.erasures;
+        }
+        Ok(())
     }
 
     /// Counts the values that have expired since a time, and gives them the new deadline, if there is one.
@@ -136,9 +156,11 @@ impl Amendments {
         for encoded in std::mem::take(&mut items.ledger) {
             let conflict =
                 LedgerEntry::from_bytes(encoded.clone()).map_err(|error| error.to_string())?;
-            let ms = credible(conflict.loser.time, self.made);
-            let time = HybridTime::new(ms, 0).unwrap_or(conflict.loser.time);
-            let loser = Sibling { time, ..conflict.loser };
+            let key = user_key(namespace.rule, &conflict.key);
+            let mut loser = conflict.loser;
+            if let Some(until) = self.erased_until(namespace.id, &key) {
+                loser.time = self.dating(namespace.id, &key, until)(loser.time);
+            }
             let is_erased = self
                 .erasures_of(namespace.id)
                 .any(|set| set.covers_copy(namespace.rule, &conflict.key, &loser));
@@ -151,6 +173,31 @@ impl Amendments {
         self.erasures.get(&namespace).into_iter().flatten()
     }
 
+    fn erased_until(&self, namespace: NamespaceId, key: &[u8]) -> Option<HybridTime> {
+        self.erasures_of(namespace).filter_map(|set| set.erased_until(key)).max()
+    }
+
+    /// Gives a write of a key the time by which its last erasure judges it, in whole milliseconds.
+    ///
+    /// Before the region has heard of the erasure, a time after the backup is of a clock that was ahead. So the value
+    /// may be older than the backup.
+    fn dating(
+        &self,
+        namespace: NamespaceId,
+        key: &[u8],
+        until: HybridTime,
+    ) -> impl Fn(HybridTime) -> HybridTime + use<> {
+        let heard = self.heard.get(&namespace).and_then(|set| set.erased_until(key));
+        let has_heard = heard.is_some_and(|time| until.physical_ms() <= time.physical_ms());
+        let (begun, completed) = self.made;
+        move |time| {
+            let is_credible = has_heard
+                || time.physical_ms() <= completed
+                || is_raised_above(time, until.physical_ms());
+            HybridTime::new(if is_credible { time.physical_ms() } else { begun }, 0).unwrap_or(time)
+        }
+    }
+
     /// Returns whether nothing is left of an erased key's record. A deletion stays beside a later write, because a counter
     /// subtracts what it has deleted.
     fn erase(
@@ -159,13 +206,9 @@ impl Amendments {
         diff: &mut RecordDiff,
     ) -> Result<bool, String> {
         let key = user_key(namespace.rule, &diff.key);
-        let until = self.erasures_of(namespace.id).filter_map(|set| set.erased_until(&key)).max();
-        let Some(until) = until else { return Ok(false) };
-        let made = self.made;
-        let is_old = |held: &Sibling| {
-            credible(written_at(held), made) <= until.physical_ms()
-                && !is_raised_above(written_at(held), until.physical_ms())
-        };
+        let Some(until) = self.erased_until(namespace.id, &key) else { return Ok(false) };
+        let date = self.dating(namespace.id, &key, until);
+        let is_old = |held: &Sibling| date(written_at(held)) <= until;
         let is_erased = |held: &Sibling| is_old(held) && held.content.is_present();
         let erased = siblings(diff).filter(|held| is_erased(held)).count();
         *self.amended.erased.entry(namespace.id.0).or_default() += erased as u64;
@@ -250,11 +293,6 @@ pub const ERASURE_CALL_MS: u64 = 6000;
 pub const fn is_raised_above(time: HybridTime, erasure_ms: u64) -> bool {
     let ms = time.physical_ms();
     0 < time.logical() && erasure_ms < ms && ms - erasure_ms <= ERASURE_CALL_MS
-}
-
-/// A time after the backup is of a clock that was ahead, so the value may be older than the backup.
-const fn credible(time: HybridTime, (begun, completed): (u64, u64)) -> u64 {
-    if completed < time.physical_ms() { begun } else { time.physical_ms() }
 }
 
 #[cfg(test)]

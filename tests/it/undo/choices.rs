@@ -175,6 +175,7 @@ async fn one_write_that_only_a_fenced_region_has_archived_needs_consent() {
 
 async fn restore_without_a_write_of_eu(is_fenced: bool) {
     let world = World::start_with(&US_AND_EU, |_| {}).await;
+    world.cluster.command("us", "ctl namespace create quiet").await.reports();
     let place = Place::of(&world.cluster, "us");
     let follower = place.follow("").await;
     let line = format!("backup follow {} --interval 200ms", place.folder.path().display());
@@ -199,6 +200,7 @@ async fn restore_without_a_write_of_eu(is_fenced: bool) {
     let later = format!("--at {} --without eu --as of-us", moment().await);
     wait_until("us has archived more", async || restore(&later).await.code == Some(0)).await;
     restore("--as copy").await.fails(4, "region eu has archived writes");
+    place.run("backup restore", "-n quiet --as copy-of-quiet").await.succeeds();
 
     if is_fenced {
         world.cluster.command("us", "ctl region fence eu --accept outage,loss").await.reports();

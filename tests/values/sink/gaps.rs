@@ -173,6 +173,18 @@ async fn a_sink_continues_at_another_url_only_if_that_is_the_same_receiver() {
     assert_eq!(webhook.changes("k").len(), 1);
     runs("/new --accept loss", "the snapshot is delivered").await;
     assert_eq!(webhook.changes("k").len(), 2);
+
+    let folder = tempfile::tempdir().unwrap();
+    let write_url = |path| super::harness::file(&folder, "url", &format!("{}{path}", webhook.url));
+    let file = write_url("/new");
+    let sink =
+        Sink::start(&format!("sink run default -e {endpoint} --webhook @{file} --same-receiver"));
+    sink.wait_for_log("starting with the stored position").await;
+    write_url("/rotated");
+    us.namespace("default").put("later", "v").await.unwrap();
+    webhook.wait_for_text("later", "v").await;
+    sink.terminate().await;
+    runs("/rotated", "starting with the stored position").await;
     cluster.stop().await;
 }
 

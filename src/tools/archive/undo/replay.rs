@@ -45,6 +45,18 @@ pub(super) enum Class {
     Expiry,
 }
 
+/// What the last erasure of a key means for one of its events.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EventErasure {
+    None,
+    /// It is erased, and says nothing about other events.
+    Alone,
+    /// The erasure's deletion of a value that a wrong clock has dated later.
+    WithCauses,
+    /// It was made before the erasure, but has seen a later write. One of their clocks was wrong.
+    Doubtful,
+}
+
 pub(super) struct Replay {
     rule: Rule,
     key: Bytes,
@@ -54,8 +66,8 @@ pub(super) struct Replay {
     unerased: Vec<Dot>,
     /// The writes that count as erased, each with its record, and whether it is kept.
     erased_writes: Vec<(Bytes, Dot, bool)>,
-    /// Whether a write with a later time counts as erased, because an erased write has seen it.
-    has_erased_causes: bool,
+    /// The events that are [`EventErasure::Doubtful`], and that no erasure has deleted since.
+    doubtful: Vec<Dot>,
     /// The records as they are.
     actual: BTreeMap<Bytes, Record>,
     /// The siblings that the kept writes leave of each record, except for counters and documents.
@@ -144,7 +156,7 @@ impl Replay {
             erased,
             unerased: Vec::new(),
             erased_writes: Vec::new(),
-            has_erased_causes: false,
+            doubtful: Vec::new(),
             actual: BTreeMap::new(),
             kept: BTreeMap::new(),
             counters: BTreeMap::new(),
@@ -170,17 +182,34 @@ impl Replay {
         self.erased.is_some_and(|erased| ms <= erased)
     }
 
-    fn is_event_erased(&self, event: &Event) -> bool {
-        let Some(erased) = self.erased else { return false };
-        let mut writes = event.writes.iter().map(|write| &write.0.sibling);
+    fn erasure_of(&self, event: &Event, is_addition: bool) -> EventErasure {
+        let Some(erased) = self.erased else { return EventErasure::None };
+        let writes = || event.writes.iter().map(|write| &write.0);
+        let only_deletes = writes()
+            .all(|write| !write.sibling.content.is_present() && !write.sibling.content.is_expiry());
+        // The erasure's own deletions follow its time.
         if event.purpose == Purpose::Upkeep
-            && writes.clone().all(|write| !write.content.is_present() && !write.content.is_expiry())
+            && only_deletes
+            && event.not_before <= erased + tombolo_backup::ERASURE_CALL_MS
         {
-            // The erasure's own deletions follow its time. They remove values of any time.
-            return event.not_before <= erased + tombolo_backup::ERASURE_CALL_MS;
+            let is_unerased = |dot: &Dot| {
+                self.unerased.iter().any(|first| first.actor == dot.actor && first.seq <= dot.seq)
+            };
+            return match writes().flat_map(|write| &write.supersedes).any(is_unerased) {
+                true => EventErasure::WithCauses,
+                false => EventErasure::Alone,
+            };
         }
-        event.not_before <= erased
-            && !writes.any(|write| tombolo_backup::is_raised_above(write.time, erased))
+        let is_dated_later = writes().any(|write| erased < write.sibling.time.physical_ms());
+        let is_raised =
+            writes().any(|write| tombolo_backup::is_raised_above(write.sibling.time, erased));
+        if erased < event.not_before || is_raised || (is_addition && is_dated_later) {
+            EventErasure::None
+        } else if is_addition || !self.unerased.iter().any(|&dot| event.seen.covers(dot)) {
+            EventErasure::Alone
+        } else {
+            EventErasure::Doubtful
+        }
     }
 
     /// The erased writes that are still in effect, because the erasure is running, or had ended before their clock got there.
@@ -204,14 +233,10 @@ impl Replay {
 
     /// What an erased write has seen is erased, too, although a wrong clock may have given it a later time.
     fn erase_causes(&mut self, event: &Event) {
-        if self.unerased.iter().any(|&dot| event.seen.covers(dot)) {
-            self.kept
-                .values_mut()
-                .for_each(|kept| kept.retain(|held| !event.seen.covers(held.dot)));
-            self.counters.clear();
-            self.document.forget(event);
-            self.has_erased_causes = true;
-        }
+        self.kept.values_mut().for_each(|kept| kept.retain(|held| !event.seen.covers(held.dot)));
+        self.counters.clear();
+        self.document.forget(event);
+        self.doubtful.retain(|&dot| !event.seen.covers(dot));
     }
 
     fn element(&self, key: &[u8]) -> Option<Element> {
@@ -254,16 +279,17 @@ impl Replay {
         if self.left.is_some() {
             return;
         }
-        let is_erased = self.is_event_erased(event);
         let is_addition = event
             .writes
             .iter()
             .all(|write| matches!(write.0.sibling.content, Content::Count { .. }));
-        match is_erased {
-            // It hides nothing, so the erasure itself finds the earlier writes.
-            true if is_addition => {}
-            true => self.erase_causes(event),
-            false => self.note_unerased(event.dot()),
+        let erasure = self.erasure_of(event, is_addition);
+        let is_erased = erasure != EventErasure::None;
+        match erasure {
+            EventErasure::None => self.note_unerased(event.dot()),
+            EventErasure::Alone => {}
+            EventErasure::WithCauses => self.erase_causes(event),
+            EventErasure::Doubtful => self.doubtful.push(event.dot()),
         }
         for write in event.writes.iter().map(|write| &write.0) {
             let added = self.apply(event, write, class);

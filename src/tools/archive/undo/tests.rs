@@ -340,6 +340,19 @@ fn undone(rule: Rule, writes: Vec<(&'static str, Action, Option<u64>)>) -> Strin
 }
 
 #[test]
+fn a_key_is_listed_if_bad_siblings_have_pushed_a_good_one_out() {
+    let mut world = World::new(Rule::Siblings);
+    for user in ["app"].into_iter().chain(["bad"; 15]).chain(["app"]) {
+        world.now += 1000;
+        let value = Action::Assign(world.now.to_string().into());
+        let mut write = change(&world, user, "a", (&[], value), None);
+        write.operations[0].context = Some(VersionVector::new());
+        world.write(0, &write);
+    }
+    assert_eq!(finish(&mut world, &plans(&[("bad", true)]), 1), ["a"]);
+}
+
+#[test]
 fn values_keep_their_own_deadlines() {
     let (value, patch) = (
         |text: &'static str| Action::Assign(text.into()),
@@ -545,9 +558,40 @@ fn an_erased_value_does_not_return_if_the_clock_of_its_writer_was_ahead() {
         world.write(0, &change(&world, "app", "a", (&[], old), None));
         world.now = START_MS + 2000;
         world.write(0, &change(&world, "bad", "a", (&[], Action::Clear), None));
-        let keys = |erased| analyse(&world, &plans(&[("bad", true)]), 1, erased).findings.keys;
-        assert_eq!([None, Some(START_MS + 3000)].map(keys), [1, 0]);
+        let repaired_and_listed = |erased| {
+            let findings = analyse(&world, &plans(&[("bad", true)]), 1, erased).findings;
+            (findings.keys, findings.left.len())
+        };
+        assert_eq!([None, Some(START_MS + 3000)].map(repaired_and_listed), [(1, 0), (0, 1)]);
     }
+}
+
+#[test]
+fn a_later_entry_returns_although_the_erasure_has_deleted_an_earlier_one_after_it() {
+    let mut world = World::new(Rule::Set);
+    let write = |world: &mut World, user, action| {
+        world.write(0, &change(world, user, "a", (&[], action), None));
+        world.now += 100;
+    };
+    write(&mut world, "app", Action::Insert("old".into()));
+    world.erased = Some(world.now - 50);
+    write(&mut world, "app", Action::Insert("new".into()));
+    world.erase(0, &"a".into());
+    write(&mut world, "bad", Action::Clear);
+    assert_eq!(finish(&mut world, &plans(&[("bad", true)]), 1).len(), 0);
+    assert_eq!(read(&world, 0, "a"), r#"[Set([b"new"])]"#);
+}
+
+#[test]
+fn a_good_addition_stays_whose_clock_was_set_back_long_after_an_erasure() {
+    let mut world = World::new(Rule::Counter);
+    world.erased = Some(START_MS - 60_000);
+    for (user, amount) in [("app", 100), ("bad", 5), ("app", 20)] {
+        world.write(0, &change(&world, user, "a", (&[], Action::Add(amount)), None));
+        world.skew[0] = -3_600_000;
+    }
+    assert_eq!(finish(&mut world, &plans(&[("bad", true)]), 1).len(), 0);
+    assert_eq!(read(&world, 0, "a"), "[Counter(120)]");
 }
 
 #[test]

@@ -124,6 +124,21 @@ fn a_value_stays_that_has_seen_an_erasure_from_a_clock_that_was_ahead() {
 }
 
 #[test]
+fn a_state_that_records_an_erasure_keeps_the_later_writes_of_a_clock_that_is_ahead() {
+    let mut erased = ErasureSet::new(NamespaceId::DEFAULT);
+    erased.add(Selection::prefix(NamespaceId::DEFAULT, b"ada/"), hybrid(3_600_000));
+    let recorded =
+        Removals { erasures: [(NamespaceId::DEFAULT, erased)].into(), ..Removals::default() };
+    let mut amendments = amendments(recorded.clone());
+    amendments.heard = recorded.erasures;
+    let at =
+        |key, ms| record(key, vec![Sibling { time: hybrid(ms), ..write(2, Content::value("v")) }]);
+    let stored = records(vec![at("ada/city", 3_599_000), at("ada/street", 3_660_000)]);
+    let expected = records(vec![at("ada/street", 3_660_000)]);
+    assert_eq!(apply(&mut amendments, NamespaceId::DEFAULT, stored), expected);
+}
+
+#[test]
 fn only_what_has_expired_since_the_restored_time_gets_the_new_deadline() {
     let new = SystemTime::now() + Duration::from_secs(60);
     let future = millis(new) + 60_000;

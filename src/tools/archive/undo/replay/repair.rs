@@ -79,7 +79,7 @@ impl Replay {
         self.left.map_or(Ok(()), Err)?;
         let unwanted = self.lingering().filter(|(.., is_kept)| !is_kept);
         let unwanted = Vec::from_iter(unwanted.map(|(key, ..)| key.clone()));
-        if self.has_erased_causes && !unwanted.is_empty() {
+        if !self.doubtful.is_empty() {
             return Err("a clock was wrong, so it is unknown whether its earlier value is erased");
         }
         self.touched.extend(unwanted);
