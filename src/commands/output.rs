@@ -288,10 +288,7 @@ pub(crate) fn show_time(time: HybridTime) -> String {
 
 /// Formats a time in RFC 3339, in UTC.
 pub(crate) fn show_instant(time: SystemTime) -> String {
-    // The clock's range ends in the year 10889; RFC 3339 ends with 9999.
-    const LAST_MS: u64 = 253_402_300_799_999;
-    let last = SystemTime::UNIX_EPOCH + Duration::from_millis(LAST_MS);
-    humantime::format_rfc3339_millis(time.clamp(SystemTime::UNIX_EPOCH, last)).to_string()
+    humantime::format_rfc3339_millis(tombolo_text::clamp_time(time)).to_string()
 }
 
 /// The time at which a version expires; empty if it never does.
@@ -463,10 +460,8 @@ pub(crate) fn warn_unreachable(unreachable: &[String], io: &mut Io) -> Result<Ex
 
 /// A time in UTC; empty if there is none, or if RFC 3339 cannot express it.
 pub(crate) fn show_timestamp(time: Option<prost_types::Timestamp>) -> String {
-    let time = time.and_then(|time| {
-        let since_epoch = Duration::new(time.seconds.try_into().ok()?, time.nanos.try_into().ok()?);
-        (since_epoch.as_secs() < 253_402_300_800).then_some(SystemTime::UNIX_EPOCH + since_epoch)
-    });
+    let time = time.and_then(|time| SystemTime::try_from(time).ok());
+    let time = time.filter(|&time| tombolo_text::clamp_time(time) == time);
     time.map(|time| humantime::format_rfc3339_seconds(time).to_string()).unwrap_or_default()
 }
 

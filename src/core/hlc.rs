@@ -14,7 +14,7 @@
 //! Source: Kulkarni et al., "Logical Physical Clocks" (2014). The caller reads the wall clock and
 //! passes it in.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use crate::codec::scalar;
 
@@ -52,6 +52,12 @@ impl HybridTime {
     /// Milliseconds since the Unix epoch.
     pub const fn physical_ms(self) -> u64 {
         self.0 >> LOGICAL_BITS
+    }
+
+    /// The physical part, as a time of the wall clock.
+    #[expect(clippy::disallowed_types, reason = "converts a time, and reads no clock")]
+    pub fn system_time(self) -> std::time::SystemTime {
+        std::time::UNIX_EPOCH + Duration::from_millis(self.physical_ms())
     }
 
     pub const fn logical(self) -> u16 {

@@ -6,13 +6,7 @@
 
 mod parts;
 
-use std::{
-    collections::VecDeque,
-    iter,
-    ops::Range,
-    path::Path,
-    time::{Duration, SystemTime},
-};
+use std::{collections::VecDeque, iter, ops::Range, path::Path, time::SystemTime};
 
 use bytes::Bytes;
 use tombolo_core::{
@@ -171,13 +165,9 @@ impl StoredNamespace for OfflineNamespace {
 fn values(key: Bytes, record: &Record, now: HybridTime) -> Entry {
     let mut live: Vec<_> = record.live_at(now).collect();
     live.sort_by_key(|(sibling, _)| sibling.order());
-    let expires_at = |content: &Content| content.expire().map(system_time);
+    let expires_at = |content: &Content| content.expire().map(HybridTime::system_time);
     let values = live.into_iter().map(|(it, value)| (value.clone(), expires_at(&it.content)));
     Entry::Values { key, values: values.collect() }
-}
-
-fn system_time(time: HybridTime) -> SystemTime {
-    SystemTime::UNIX_EPOCH + Duration::from_millis(time.physical_ms())
 }
 
 /// The next document, from all its records.
@@ -196,8 +186,9 @@ fn next_document(
     while let Some((key, record)) = records.next_if(is_node).transpose()? {
         nodes.add(&key, &record);
     }
-    let value =
-        nodes.latest().map(|_| (nodes.document().to_text(), nodes.deadline().map(system_time)));
+    let value = nodes
+        .latest()
+        .map(|_| (nodes.document().to_text(), nodes.deadline().map(HybridTime::system_time)));
     Ok(Some(Entry::Values { key, values: value.into_iter().collect() }))
 }
 
@@ -225,7 +216,8 @@ fn next_element(
                 assembly.add(&decode(&key)?, &record);
             }
         }
-        let expires_at = assembly.take_deadlines().of_part(&element.part).map(system_time);
+        let expires_at =
+            assembly.take_deadlines().of_part(&element.part).map(HybridTime::system_time);
         let Element { key, path, .. } = element;
         let field = path.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
         let value = match assembly.finish().pop() {

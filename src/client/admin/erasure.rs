@@ -1,6 +1,6 @@
 //! Erasure of keys from all files of all regions.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use tombolo_core::{
     HybridTime, NamespaceId,
@@ -51,7 +51,7 @@ impl Erasures {
 
     /// The time of the last erasure that covers a key. It takes a few hashes, however many erasures there are.
     pub fn erased_until(&self, key: &[u8]) -> Option<SystemTime> {
-        self.set.erased_until(key).map(system_time)
+        self.set.erased_until(key).map(HybridTime::system_time)
     }
 
     #[doc(hidden)]
@@ -81,7 +81,7 @@ impl Erasures {
         self.set.add(selection.clone(), time);
         self.list.push(Erasure {
             id,
-            time: system_time(time),
+            time: time.system_time(),
             kind,
             finished,
             written_again,
@@ -90,10 +90,6 @@ impl Erasures {
         });
         Ok(())
     }
-}
-
-fn system_time(time: HybridTime) -> SystemTime {
-    UNIX_EPOCH + Duration::from_millis(time.physical_ms())
 }
 
 impl Admin {

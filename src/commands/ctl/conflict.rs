@@ -14,7 +14,8 @@ use crate::io::Io;
 use crate::lines::escape;
 use crate::output::{
     Format, KeyEncoding, KeyJson, MessageJson, VersionJson, base64, fail_if_unreachable, json,
-    json_list, label, show_time, show_value, table, table_with_optional, version_json,
+    json_list, label, show_instant, show_time, show_value, table, table_with_optional,
+    version_json,
 };
 use crate::session_file::SessionOptions;
 use crate::since::parse_since;
@@ -255,9 +256,7 @@ fn time_of(version: &v1::Version) -> String {
 }
 
 fn show_timestamp(time: Option<prost_types::Timestamp>) -> String {
-    time.and_then(|time| SystemTime::try_from(time).ok())
-        .map(|time| humantime::format_rfc3339_millis(time).to_string())
-        .unwrap_or_default()
+    time.and_then(|time| SystemTime::try_from(time).ok()).map(show_instant).unwrap_or_default()
 }
 
 /// A field path for a table.

@@ -75,8 +75,7 @@ pub fn instant(ms: u64) -> SystemTime {
 
 /// A time as the commands accept it.
 pub fn show(ms: u64) -> String {
-    // The format ends with the year 9999.
-    let time = instant(ms.min(253_402_300_799_999));
+    let time = tombolo_text::clamp_time(instant(ms));
     match ms % 1000 {
         0 => humantime::format_rfc3339_seconds(time).to_string(),
         _ => humantime::format_rfc3339_millis(time).to_string(),

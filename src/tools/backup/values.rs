@@ -1,6 +1,6 @@
 //! The values of one namespace, for restoring it under another name.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use tombolo_core::{
@@ -208,7 +208,8 @@ pub(crate) fn now() -> HybridTime {
 
 fn document((key, nodes): (Bytes, Nodes)) -> Option<Restored> {
     let nodes = nodes.at_time(now());
-    let (value, expires_at) = (nodes.document().to_text(), nodes.deadline().map(system_time));
+    let value = nodes.document().to_text();
+    let expires_at = nodes.deadline().map(HybridTime::system_time);
     (!value.is_empty()).then_some(Restored::Value { key, value, expires_at })
 }
 
@@ -217,17 +218,13 @@ fn plain_values(key: Bytes, record: &Record, now: HybridTime) -> Option<Restored
     live.sort_by_key(|(sibling, _)| sibling.order());
     let mut values =
         Vec::from_iter(live.into_iter().map(|(sibling, value)| match sibling.content {
-            Content::Value { expire, .. } => (value.clone(), expire.map(system_time)),
+            Content::Value { expire, .. } => (value.clone(), expire.map(HybridTime::system_time)),
             _ => (value.clone(), None),
         }));
     if values.len() > 1 {
         return Some(Restored::Siblings { key, values });
     }
     values.pop().map(|(value, expires_at)| Restored::Value { key, value, expires_at })
-}
-
-fn system_time(time: HybridTime) -> SystemTime {
-    SystemTime::UNIX_EPOCH + Duration::from_millis(time.physical_ms())
 }
 
 /// An element, and what readers see of it.
@@ -245,7 +242,7 @@ fn operation(
 ) -> Result<Restored, String> {
     let name = |name: &Bytes| String::from_utf8(name.to_vec()).map_err(|error| error.to_string());
     let field_path = element.path.iter().map(name).collect::<Result<_, _>>()?;
-    let expiration = expire.map(|at| Expiration::ExpireTime(system_time(at).into()));
+    let expiration = expire.map(|at| Expiration::ExpireTime(at.system_time().into()));
     let operation = Operation { field_path, action: Some(action), expiration };
     Ok(Restored::Element { key: element.key, operation })
 }

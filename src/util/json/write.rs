@@ -10,9 +10,6 @@ use serde::{Serialize, Serializer, ser::Error as _, ser::SerializeMap as _};
 
 use crate::form::{BASE64_SUFFIX, WellKnown, base64, is_content, is_optional, text_or_base64};
 
-/// RFC 3339 ends with the year 9999.
-const SECONDS_MAX: i64 = 253_402_300_799;
-
 /// A message in its JSON form, with the fields in the order of their numbers.
 pub struct Json<'a>(pub &'a DynamicMessage);
 
@@ -171,7 +168,7 @@ fn write_well_known<S: Serializer>(
     let nanos = message.get_field_by_number(2).and_then(|it| it.as_i32()).unwrap_or_default();
     match known {
         WellKnown::Timestamp => {
-            let seconds = seconds.clamp(0, SECONDS_MAX).unsigned_abs();
+            let seconds = seconds.max(0).unsigned_abs().min(tombolo_text::TIME_MAX_SECONDS);
             let nanos = nanos.clamp(0, 999_999_999).unsigned_abs();
             let time = SystemTime::UNIX_EPOCH + Duration::new(seconds, nanos);
             out.collect_str(&match nanos % 1_000_000 {

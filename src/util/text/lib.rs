@@ -22,5 +22,7 @@ pub use file::{
 };
 pub use printable::{lookalike_hint, printable};
 pub use secrets::hide_secrets;
-pub use value::{DURATION_MAX, expand_home, parse_duration, parse_size, parse_time};
+pub use value::{
+    DURATION_MAX, TIME_MAX_SECONDS, clamp_time, expand_home, parse_duration, parse_size, parse_time,
+};
 pub use warning::Warning;

@@ -1,4 +1,4 @@
-//! Parses the values that people type. The errors say what is expected.
+//! The values that people type and read. The errors of the parsers say what is expected.
 
 use std::{
     path::{Path, PathBuf},
@@ -10,6 +10,8 @@ use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime};
 
 /// The longest duration that [`parse_duration`] accepts: 1,000 years. Adding it to a time cannot overflow.
 pub const DURATION_MAX: Duration = Duration::from_secs(1000 * 31_557_600);
+/// The last second that RFC 3339 can express, at the end of the year 9999. The servers' clocks reach the year 10889.
+pub const TIME_MAX_SECONDS: u64 = 253_402_300_799;
 
 /// Parses a number of bytes, such as `4096`, `256MiB` or `1.5 GB`. `MB` and `M` are 1,000,000 bytes.
 pub fn parse_size(text: &str) -> Result<u64, String> {
@@ -52,6 +54,12 @@ pub fn parse_time(text: &str) -> Result<SystemTime, String> {
     let expected =
         "expected a time such as 2026-03-01T12:00:00+01:00, or a date such as 2026-03-01";
     time.map(|time| time.and_utc().into()).ok_or_else(|| expected.to_owned())
+}
+
+/// The nearest time that `humantime` can show: from 1970 to the end of the year 9999.
+pub fn clamp_time(time: SystemTime) -> SystemTime {
+    let last = SystemTime::UNIX_EPOCH + Duration::new(TIME_MAX_SECONDS, 999_999_999);
+    time.clamp(SystemTime::UNIX_EPOCH, last)
 }
 
 /// Replaces `~` at the start of `path` with the directory `home`, if that is known.
@@ -110,6 +118,15 @@ mod tests {
     fn minutes_are_not_taken_for_months() {
         assert!(parse_duration("1h 30M").unwrap_err().contains("min or months"));
         assert!(parse_duration("30m").unwrap() < parse_duration("1months").unwrap());
+    }
+
+    #[test]
+    fn a_clamped_time_can_be_shown() {
+        let show = |time| humantime::format_rfc3339_millis(clamp_time(time)).to_string();
+        let epoch = SystemTime::UNIX_EPOCH;
+        assert_eq!(show(epoch - Duration::from_secs(1)), "1970-01-01T00:00:00.000Z");
+        assert_eq!(show(epoch + Duration::from_millis(1500)), "1970-01-01T00:00:01.500Z");
+        assert_eq!(show(epoch + 9 * DURATION_MAX), "9999-12-31T23:59:59.999Z");
     }
 
     #[test]

@@ -13,7 +13,6 @@ use tombolo_core::{
 use tombolo_proto::v1::{self, check::Condition, operation, write};
 
 use super::{Replay, counter::sum_of, later};
-use crate::instant;
 
 /// Of one commit.
 const OPERATIONS_MAX: usize = 512;
@@ -112,7 +111,7 @@ impl Replay {
         };
         let value = v1::Value { kind: Some(v1::value::Kind::Data(data)), ..Default::default() };
         let expiration =
-            deadline.map(|time| write::Expiration::ExpireTime(instant(time.physical_ms()).into()));
+            deadline.map(|time| write::Expiration::ExpireTime(time.system_time().into()));
         v1::Write { key, action: Some(write::Action::Put(value)), expiration, ..Default::default() }
     }
 
@@ -396,7 +395,7 @@ fn operation_at(
         field_path: path.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect(),
         action: Some(action),
         expiration: deadline
-            .map(|time| operation::Expiration::ExpireTime(instant(time.physical_ms()).into())),
+            .map(|time| operation::Expiration::ExpireTime(time.system_time().into())),
     }
 }
 
