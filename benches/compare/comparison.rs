@@ -3,42 +3,34 @@
 //! Invariant: except in `latency` and `peers`, only one cluster is alive at a time, and its runs follow each other
 //! without a pause. So the work that it defers, such as trimming and compactions, slows only itself.
 //!
-//! Not here: tables (`report`, `goals`), and the groups `latency`, `bulk` and `store`.
+//! Not here: tables (`report`), and the groups `latency` and `store`.
 
 use clap::ValueEnum;
 
 use crate::run::{Load, Operation, Run, Target};
 use crate::servers::Servers;
 use crate::session::Session;
-use crate::{bulk, disk, latency, progress, store, visibility};
+use crate::{disk, latency, progress, store, visibility};
 
 // The parts of the results. Only runs of one part are compared.
 pub(crate) const PUTS: &str = "puts";
 pub(crate) const GETS: &str = "gets";
-pub(crate) const YCSB: &str = "YCSB";
+const YCSB: &str = "YCSB";
 /// The closed loops that find this rate.
 pub(crate) const HIGHEST_RATE: &str = "etcd's highest rate";
 /// On two cores, higher rates measure the queues for the processors.
 pub(crate) const LOW_RATE: &str = "a fifth of etcd's highest rate";
 pub(crate) const HALF_RATE: &str = "half of etcd's highest rate";
 pub(crate) const HIGH_RATE: &str = "80 % of etcd's highest rate";
-pub(crate) const LARGE_VALUES: &str = "large values";
-const MANY_KEYS: &str = "many keys";
-pub(crate) const MANY_SHARDS: &str = "many shards";
-pub(crate) const BULK: &str = "bulk writes";
+const LARGE_VALUES: &str = "large values";
 pub(crate) const STORE: &str = "one node with many keys";
-/// The limits of the gRPC stack and of the disk.
-const MACHINE: &str = "limits of the machine";
+const DISK: &str = "limits of the disk";
 /// A region alone and one with two peers, at half of the throughput of the latter.
 const PEERS: &str = "peer regions";
 
 /// Clients of a closed loop, unless their number is the subject.
 pub(crate) const CLIENTS: u32 = 64;
 pub(crate) const MANY_CLIENTS: u32 = 256;
-/// Keys of [`MANY_KEYS`].
-const KEY_COUNT: u64 = 1_000_000;
-/// Shards of the two sides of [`MANY_SHARDS`].
-const SHARD_COUNTS: [u16; 2] = [16, 3];
 const LARGE_VALUE_BYTES: u32 = 4096;
 const YCSB_VALUE_BYTES: u32 = 1000;
 /// Those that write less come first. The inserts of D come last, because E would have to scan them.
@@ -64,16 +56,10 @@ pub(crate) enum Group {
     Latency,
     /// The six mixes of YCSB, through the library
     Ycsb,
-    /// Puts with a million keys
-    Keys,
-    /// 16 shards against 3
-    Shards,
-    /// `tombolo load`, against the baseline
-    Load,
     /// CPU and memory of one node with 10 million keys, against the baseline
     Store,
-    /// An echo server, and synced appends; only on request
-    Machine,
+    /// Synced appends to a file; only on request
+    Disk,
     /// The effect of peer regions; only on request
     Peers,
 }
@@ -82,7 +68,7 @@ impl Group {
     /// The groups to measure, in order; if none is requested, all but the last two.
     pub(crate) fn select(requested: &[Self]) -> Vec<Self> {
         let is_selected = |group: &Self| match requested {
-            [] => !matches!(group, Self::Machine | Self::Peers),
+            [] => !matches!(group, Self::Disk | Self::Peers),
             _ => requested.contains(group),
         };
         Self::value_variants().iter().copied().filter(is_selected).collect()
@@ -101,11 +87,8 @@ impl Group {
             Self::Gets => &[GETS],
             Self::Large => &[LARGE_VALUES],
             Self::Ycsb => &[YCSB],
-            Self::Keys => &[MANY_KEYS],
-            Self::Shards => &[MANY_SHARDS],
-            Self::Load => &[BULK],
             Self::Store => &[STORE],
-            Self::Machine => &[MACHINE],
+            Self::Disk => &[DISK],
             Self::Peers => &[PEERS],
         }
     }
@@ -151,21 +134,8 @@ async fn try_measure(
         }
         Group::Latency => latency::measure(session).await,
         Group::Ycsb => measure_shared(session, groups, YCSB_VALUE_BYTES, mixes).await,
-        Group::Keys => {
-            for target in [Target::Library, Target::Etcd] {
-                let load = Load { target, keys: KEY_COUNT.min(keys_max), ..load };
-                measure_rounds(session, MANY_KEYS, session.options.shards, load).await?;
-            }
-            Ok(())
-        }
-        Group::Shards => {
-            for shards in SHARD_COUNTS {
-                measure_rounds(session, MANY_SHARDS, Some(shards), load).await?;
-            }
-            Ok(())
-        }
-        Group::Load | Group::Store => measure_with_baseline(session, group, keys_max).await,
-        Group::Machine => measure_machine(session).await,
+        Group::Store => measure_store(session, keys_max).await,
+        Group::Disk => measure_disk(session).await,
         Group::Peers => measure_peers(session, load).await,
     }
 }
@@ -183,22 +153,6 @@ pub(crate) async fn on_new_cluster<T>(
         work(session, servers).await
     };
     servers.stop_after(prepared_work).await
-}
-
-/// Measures all rounds of one side on one cluster.
-async fn measure_rounds(
-    session: &mut Session,
-    part: &str,
-    shards: Option<u16>,
-    load: Load,
-) -> anyhow::Result<()> {
-    on_new_cluster(session, shards, load, async |session, servers| {
-        for round in 1..=session.options.rounds {
-            session.measure_with_counters(servers, part, round, load).await?;
-        }
-        Ok(())
-    })
-    .await
 }
 
 /// In each round, each side runs those of its `loads` that belong to `groups` on a new cluster.
@@ -267,44 +221,26 @@ pub(crate) async fn highest_rate_of_etcd(session: &mut Session) -> anyhow::Resul
     .await
 }
 
-/// Measures `load` or `store`. If the baseline fails, the server's results stay.
-async fn measure_with_baseline(
-    session: &mut Session,
-    group: Group,
-    keys_max: u64,
-) -> anyhow::Result<()> {
+/// If the baseline fails, the server's results stay.
+async fn measure_store(session: &mut Session, keys_max: u64) -> anyhow::Result<()> {
     for (environment, is_baseline) in session.environment.with_baseline() {
-        let side =
-            format!("group `{}`{}", group.name(), if is_baseline { ", baseline" } else { "" });
-        progress::show(&side);
-        let measured = match group {
-            Group::Load => bulk::measure(session, &environment).await,
-            _ => store::measure(session, &environment, keys_max).await,
-        };
-        match measured {
-            Ok(runs) => session.runs.extend(runs.into_iter().map(|run| Run { is_baseline, ..run })),
-            Err(error) if is_baseline => session.fail(&side, &error),
+        let side = if is_baseline { "group `store`, baseline" } else { "group `store`" };
+        progress::show(side);
+        match store::measure(session, &environment, keys_max).await {
+            Ok(run) => session.runs.push(Run { is_baseline, ..run }),
+            Err(error) if is_baseline => session.fail(side, &error),
             Err(error) => return Err(error),
         }
     }
     Ok(())
 }
 
-async fn measure_machine(session: &mut Session) -> anyhow::Result<()> {
-    let echo = session.environment.start_echo().await?;
-    echo.stop_after(async |echo| {
-        for (round, &clients) in session.options.turns(&[1, CLIENTS, MANY_CLIENTS]) {
-            let load = session.puts(Target::Echo, clients);
-            session.measure(echo, MACHINE, round, load).await?;
-        }
-        Ok(())
-    })
-    .await?;
+async fn measure_disk(session: &mut Session) -> anyhow::Result<()> {
     for round in 1..=session.options.rounds {
         let load = session.puts(Target::Disk, 1);
-        session.show_progress(MACHINE, round, load);
+        session.show_progress(DISK, round, load);
         let data = session.environment.data.clone();
-        let run = tokio::task::spawn_blocking(move || disk::measure(&data, MACHINE, round, load));
+        let run = tokio::task::spawn_blocking(move || disk::measure(&data, DISK, round, load));
         session.runs.push(run.await??);
     }
     Ok(())

@@ -12,7 +12,7 @@ use crate::growth::Series;
 use crate::report::join;
 use crate::results::Results;
 use crate::run::Run;
-use crate::{goals, plot, report};
+use crate::{plot, report};
 
 const PAGE: &str = "docs/reference/performance.md";
 const FOLDER: &str = "docs/reference/performance";
@@ -24,14 +24,13 @@ pub(crate) fn results_of(name: &str) -> PathBuf {
     Path::new(FOLDER).join(name).with_extension("json")
 }
 
-/// The results of the comparison for the terminal: unlike the page, with the baseline, the rounds and the goals.
+/// The results of the comparison for the terminal: unlike the page, with the baseline, the rounds and the counters.
 pub(crate) fn comparison(results: &Results) -> String {
     let runs: Vec<_> = results.runs.iter().filter(|run| Group::of(&run.part).is_some()).collect();
     join([
         report::medians(&runs),
         report::ratios(&runs),
         report::windows(&results.runs),
-        goals::against_etcd(&results.runs),
         report::counters(&results.runs),
         report::replication(&runs),
         report::failures(&results.runs),

@@ -19,9 +19,10 @@ use crate::processors::{Ticks, undisturbed};
 use crate::run::{Load, Run, Target};
 use crate::servers::Servers;
 use crate::session::Session;
-use crate::timeline::THREADS;
 use crate::usage;
 
+/// The threads that flush, and those that compact.
+const THREADS: [&str; 2] = ["rocksdb:high", "rocksdb:low"];
 /// The parts, with their shares of etcd's highest rate.
 const RATES: [(&str, f64); 3] = [(LOW_RATE, 0.2), (HALF_RATE, 0.5), (HIGH_RATE, 0.8)];
 const WINDOW_SECONDS: u32 = 3;
@@ -162,7 +163,7 @@ impl<'a> Side<'a> {
             bail!("a server has ended");
         };
         let threads = [first, second, third].map(usage::cpu_of_threads).concat();
-        let [flushing, compacting, _] = THREADS.map(|name| {
+        let [flushing, compacting] = THREADS.map(|name| {
             threads.iter().filter(|it| it.0 == name).map(|it| it.1.as_secs_f64()).sum::<f64>()
         });
         let (seconds, ticks) = (start.elapsed().as_secs_f64(), Ticks::read()?);

@@ -6,12 +6,11 @@
 //!
 //! Modules: `servers`, `variant` and `cgroup` start clusters, `run` makes one measurement, `counters`, `idle`
 //! and `processors` observe the servers around it, `session` collects the runs. `open_loop` and `sender` put
-//! values from this process. `comparison` measures against etcd, with `latency`, `bulk`, `store`, `disk`, `echo`
-//! and `visibility`; `commits` measures atomic writes; `growth` measures series; `versus` compares
-//! servers, and has `presets`, with `schema` and `collector`. `repair`, `seed` and `moves` measure what
-//! happens between regions, with their own `calls`. `size` runs every kind of job on much data, `scale`
-//! and `join` add nodes, `split` adds shards, `tenants` namespaces, and `overload` too many puts. `limits` fills a node,
-//! or runs for long. `phases` and `timeline` explain stalls. `report`, `goals` and `plot` show each `quantity`, and `results` and `docs` store them.
+//! values from this process. `comparison` measures against etcd, with `latency`, `store`, `disk` and `visibility`;
+//! `commits` measures atomic writes; `growth` measures series; `versus` compares servers, and has `presets`.
+//! `moves` moves a home between regions. `scale` and `join` add nodes, `split` adds shards, `tenants` namespaces, and
+//! `overload` too many puts. `phases` observes a join or a split, on data of a given `size`. `limits` fills a node, or
+//! runs for long. `report`, `goals` and `plot` show each `quantity`, and `results` and `docs` store them.
 //!
 //! Invariants:
 //! * The exit code does not depend on timings. It is 1 only if a measurement failed.
@@ -19,16 +18,13 @@
 //!
 //! Not here: the load generator (`src/tools/bench`), and benchmarks of single functions (`benches/*.rs`).
 
-mod bulk;
 mod calls;
 mod cgroup;
-mod collector;
 mod commits;
 mod comparison;
 mod counters;
 mod disk;
 mod docs;
-mod echo;
 mod goals;
 mod growth;
 mod idle;
@@ -44,13 +40,10 @@ mod presets;
 mod processors;
 mod progress;
 mod quantity;
-mod repair;
 mod report;
 mod results;
 mod run;
 mod scale;
-mod schema;
-mod seed;
 mod sender;
 mod servers;
 mod session;
@@ -59,14 +52,12 @@ mod split;
 mod statistics;
 mod store;
 mod tenants;
-mod timeline;
 mod usage;
 mod variant;
 mod versus;
 mod visibility;
 
 use std::io::Write as _;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -103,8 +94,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Compare with etcd (the default; takes about 90 minutes)
-    #[command(alias = "goals")]
+    /// Compare with etcd (the default; takes over an hour)
     Etcd {
         #[command(flatten)]
         groups: GroupArgs,
@@ -131,13 +121,6 @@ enum Command {
         /// Store the results in docs/reference/performance, and update docs/reference/performance.md
         #[arg(long)]
         save: bool,
-        #[command(flatten)]
-        args: MeasureArgs,
-    },
-    /// Run every kind of job on 5 GB and on a tenth of it (about 15 minutes, and 35 GB of disk)
-    Size {
-        #[command(flatten)]
-        size: SizeArgs,
         #[command(flatten)]
         args: MeasureArgs,
     },
@@ -172,39 +155,12 @@ enum Command {
         #[command(flatten)]
         args: MeasureArgs,
     },
-    /// Show stalls of puts beside syncs, flushes and compactions (about a minute)
-    Timeline {
-        /// Puts per second
-        #[arg(long, value_name = "CALLS", default_value_t = 5000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-        rate: u32,
-        /// Number of keys
-        #[arg(long, value_name = "N", default_value_t = growth::FEW_KEYS, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
-        keys: u64,
-        #[command(flatten)]
-        args: MeasureArgs,
-    },
     /// Compare puts without security, with TLS, and with a token and grants (about two minutes)
     Security(MeasureArgs),
     /// Compare the CPU time of puts and gets with and without encrypted files (about five minutes)
     Encryption(MeasureArgs),
     /// Compare the CPU time of gets and puts over HTTP and gRPC (about two minutes)
     Http(MeasureArgs),
-    /// Compare the CPU time of puts with and without tracing (about two minutes)
-    Traces(MeasureArgs),
-    /// Compare the CPU time of puts of documents with and without a schema (about two minutes)
-    Schema(MeasureArgs),
-    /// Count the bytes that two regions exchange to compare and repair their keys
-    Repair {
-        /// Number of keys
-        #[arg(long, value_name = "N", env = "TOMBOLO_REPAIR_KEYS", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1000..=100_000_000))]
-        keys: u32,
-    },
-    /// Count the bytes that seed a new region, with and without interruptions
-    Seed {
-        /// Number of keys
-        #[arg(long, value_name = "N", env = "TOMBOLO_SEED_KEYS", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(10_000..=100_000_000))]
-        keys: u32,
-    },
     /// Measure for how long planned moves of a home pause writes, with 40 ms between regions
     Move {
         /// Number of moves
@@ -213,9 +169,6 @@ enum Command {
     },
     /// Update tables and plots in docs/reference/performance.md from stored results
     Plots,
-    /// Runs the server of `echo`
-    #[command(hide = true)]
-    Echo { address: SocketAddr },
     /// Generates load, like `tombolo bench`
     #[command(hide = true)]
     Load(Box<BenchArgs>),
@@ -226,7 +179,7 @@ struct GroupArgs {
     /// Measure only these groups; separate by commas. --save keeps the stored results of the others
     #[arg(long, value_enum, value_name = "GROUP", value_delimiter = ',')]
     only: Vec<Group>,
-    /// Largest number of keys, for the groups `keys` and `store`
+    /// Largest number of keys, for the group `store`
     #[arg(long, value_name = "N", default_value_t = growth::MANY_KEYS, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
     #[command(flatten)]
@@ -263,12 +216,12 @@ impl PhaseArgs {
 
 #[derive(Clone, Copy, Debug, Args)]
 struct MeasureArgs {
-    /// Number of rounds [default: 3; for security, encryption, http, traces and schema, 5; for split and
+    /// Number of rounds [default: 3; for security, encryption and http, 5; for split and
     /// join, the windows before the job: 12, or 6 with up to a million keys]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
     /// Duration of each measurement, after a warm-up of a second [default: 30; for versus,
-    /// security, encryption, http, traces and schema, 3; for commits, 10; for overload, 20; for growth, 1; for timeline, 60;
+    /// security, encryption and http, 3; for commits, 10; for overload, 20; for growth, 1;
     /// for split and join, 15, or 5 with up to a million keys]
     #[arg(long, visible_alias = "secs", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: Option<u32>,
@@ -316,7 +269,6 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     let command = cli.command.unwrap_or(Command::Etcd { groups: cli.groups, args: cli.args });
     match command {
         Command::Plots => return docs::update(),
-        Command::Echo { address } => return runtime.block_on(echo::serve(address)),
         Command::Load(args) => {
             return runtime.block_on(tombolo_bench::run(*args, &mut std::io::stdout()));
         }
@@ -370,9 +322,6 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
         Command::Commits(args) => {
             Box::pin(commits::measure(&mut Session::new(environment, args.options(3, 10)))).await?
         }
-        Command::Size { size, args } => {
-            size.measure(&Session::new(environment, args.options(1, 30))).await?
-        }
         Command::Scale(args) => {
             scale::shares(&Session::new(environment, args.options(1, 30))).await?
         }
@@ -404,18 +353,11 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
             let time = Duration::from_secs(60) * minutes;
             with_figures((String::new(), Box::pin(limits::soak(&session, time)).await?))
         }
-        Command::Timeline { rate, keys, args } => {
-            timeline::measure(&Session::new(environment, args.options(1, 60)), rate, keys).await?
-        }
         Command::Security(args) => preset(Preset::Security, args).await?,
         Command::Encryption(args) => preset(Preset::Encryption, args).await?,
         Command::Http(args) => preset(Preset::Http, args).await?,
-        Command::Traces(args) => preset(Preset::Traces, args).await?,
-        Command::Schema(args) => preset(Preset::Schema, args).await?,
-        Command::Repair { keys } => repair::measure(&environment, keys).await?,
-        Command::Seed { keys } => seed::measure(&environment, keys).await?,
         Command::Move { moves } => moves::measure(&environment, moves).await?,
-        Command::Plots | Command::Echo { .. } | Command::Load(_) => return Ok(()),
+        Command::Plots | Command::Load(_) => return Ok(()),
     };
     Ok(show(&text)?)
 }
@@ -432,7 +374,7 @@ fn with_figures((text, figures): (String, Vec<Figure>)) -> String {
             "the machine was overloaded before the job, so this run shows nothing; use a lower --rate",
         );
     }
-    report::join([text, goals::table("against itself", &figures)])
+    report::join([text, goals::table(&figures)])
 }
 
 async fn measure_growth(
@@ -443,7 +385,7 @@ async fn measure_growth(
     args: MeasureArgs,
 ) -> anyhow::Result<()> {
     let series = if series.is_empty() { Series::value_variants().to_vec() } else { series };
-    let (versions, keys) = (environment.versions(true)?, args.keys(keys));
+    let (versions, keys) = (environment.versions()?, args.keys(keys));
     for series in series {
         let mut session = Session::new(environment.clone(), args.options(3, 1));
         series.measure(&mut session, keys).await?;
@@ -463,7 +405,7 @@ async fn measure_groups(
     requested: &GroupArgs,
     args: MeasureArgs,
 ) -> anyhow::Result<()> {
-    let versions = environment.versions(true)?;
+    let versions = environment.versions()?;
     let node_cpu = requested.limit.node_cpu;
     let environment = Environment { node_cpu, ..environment };
     let mut session = Session::new(environment, args.options(3, 30));
@@ -520,7 +462,7 @@ mod tests {
         let cli = parse("bench --only gets,puts --secs 5");
 
         assert_eq!((cli.groups.only, cli.args.seconds), (vec![Group::Gets, Group::Puts], Some(5)));
-        assert!(parse("bench goals --seconds 5 --only store").command.is_some());
+        assert!(parse("bench etcd --seconds 5 --only store").command.is_some());
         assert!(parse("bench versus -a baseline -b shards=16 --target library").command.is_some());
     }
 }

@@ -314,7 +314,7 @@ mod tests {
             figures(&[(BEFORE, 4), ("split", 10), ("after", 99)].map(window), "split", "")
         };
 
-        assert_eq!(cells(&goals::table("", &with_idle(35.0)), "during"), ["2.50", "", "≤ 2", "no"]);
+        assert_eq!(cells(&goals::table(&with_idle(35.0)), "during"), ["2.50", "", "≤ 2", "no"]);
         assert!(with_idle(20.0).is_empty());
     }
 }

@@ -1,15 +1,11 @@
 //! Comparisons of `versus` that have a name: what a feature costs.
 
-use anyhow::ensure;
-
-use crate::collector::Collector;
 use crate::comparison::CLIENTS;
 use crate::run::{Load, Target};
 use crate::servers::Cluster;
 use crate::session::Session;
 use crate::versus::{self, Side};
 
-const DOCUMENT_BYTES: u32 = 1024;
 /// Most gets of [`UNCACHED_KEYS`] read a file, and puts cause flushes and compactions within seconds.
 const SMALL_BUFFERS: [&str; 4] = [
     "storage.block_cache_bytes=4MiB",
@@ -24,8 +20,6 @@ pub(crate) enum Preset {
     Security,
     Encryption,
     Http,
-    Traces,
-    Schema,
 }
 
 impl Preset {
@@ -51,13 +45,6 @@ impl Preset {
                 let grpc = Side::named("three nodes");
                 let http = Side { load: |it| Load { target: Target::Http, ..it }, ..grpc.clone() };
                 versus::measure(session, &[grpc, http], &[puts[0].gets(), puts[0]]).await
-            }
-            Self::Traces => traces(session, &puts).await,
-            Self::Schema => {
-                let schema = Side { has_schema: true, ..Side::named("a schema for every field") };
-                let loads =
-                    puts.map(|it| Load { value_bytes: DOCUMENT_BYTES, has_documents: true, ..it });
-                versus::measure(session, &[Side::named("no policy"), schema], &loads).await
             }
         }
     }
@@ -94,20 +81,4 @@ fn with_and_without_key(session: &Session, common: &Side) -> Vec<Side> {
     encrypted.cluster.encrypts_files = true;
     let baseline = session.environment.baseline.is_some().then_some(baseline);
     baseline.into_iter().chain([side("no key"), encrypted]).collect()
-}
-
-async fn traces(session: &mut Session, loads: &[Load]) -> anyhow::Result<String> {
-    let collector = Collector::start()?;
-    let mut sides = Vec::new();
-    if session.environment.baseline.is_some() {
-        sides.push(Side::changed(&["baseline".to_owned()]));
-    }
-    let changes = vec![
-        format!("tracing.endpoint={}", collector.address),
-        "tracing.sample_one_in=100".to_owned(),
-    ];
-    sides.extend([Side::named("tracing off"), Side { changes, ..Side::named("1 in 100 traced") }]);
-    let tables = versus::measure(session, &sides, loads).await?;
-    ensure!(collector.stop() > 0, "the servers have exported no trace");
-    Ok(tables)
 }

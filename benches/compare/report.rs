@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::ValueEnum as _;
 
-use crate::comparison::{CLIENTS, Group, MANY_SHARDS, PUTS, STORE};
+use crate::comparison::{CLIENTS, Group, PUTS, STORE};
 use crate::growth::{FEW_KEYS, Series};
 use crate::plot::{Line, Panel, Scale};
 use crate::quantity::{self, ABSENT, Quantity};
@@ -296,7 +296,7 @@ pub(crate) fn load_of(runs: &[&Run]) -> String {
         None => format!("{op}, {}", count(first.clients.into(), "client")),
     };
     if first.keys > FEW_KEYS {
-        text += &format!(", {} keys", key_count(first.keys));
+        text += &format!(", {} keys", first.keys);
     }
     if first.value_bytes >= 1024 {
         text += &format!(", {}", Series::Values.label(first.value_bytes.into()));
@@ -309,20 +309,10 @@ fn servers_of(run: &Run) -> String {
     let words = [
         Some(run.target.path().to_owned()),
         (run.regions > 1).then(|| format!("{} regions", run.regions)),
-        (run.part == MANY_SHARDS).then(|| count(run.shards.into(), "shard")),
         (run.part == STORE).then(|| "one node".to_owned()),
         run.is_baseline.then(|| "baseline".to_owned()),
     ];
     words.into_iter().flatten().collect::<Vec<_>>().join(", ")
-}
-
-/// The two large numbers of keys as powers of ten.
-fn key_count(keys: u64) -> String {
-    match keys {
-        1_000_000 => "10⁶".to_owned(),
-        10_000_000 => "10⁷".to_owned(),
-        _ => keys.to_string(),
-    }
 }
 
 fn count(number: u64, noun: &str) -> String {
@@ -422,7 +412,7 @@ pub(crate) fn cells<'a>(table: &'a str, text: &str) -> Vec<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::comparison::{BULK, GETS};
+    use crate::comparison::GETS;
     use crate::counters::Counters;
     use crate::run::Load;
 
@@ -463,12 +453,12 @@ mod tests {
 
     #[test]
     fn without_etcd_only_a_baseline_gives_a_ratio() {
-        let ours = Run { part: BULK.to_owned(), ..put(Target::Bulk, 1, 45.0) };
+        let ours = Run { part: STORE.to_owned(), ..put(Target::Library, 1, 45.0) };
         let baseline = Run { throughput: 60.0, is_baseline: true, ..ours.clone() };
 
         assert_eq!(ratios(&[&ours]), "");
         let text = ratios(&[&ours, &baseline]);
-        assert_eq!(cells(&text, "tombolo load")[1..3], ["baseline", "0.75 × (0.75 to 0.75)"]);
+        assert_eq!(cells(&text, "one node")[1..3], ["baseline", "0.75 × (0.75 to 0.75)"]);
     }
 
     #[test]

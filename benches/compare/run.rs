@@ -32,13 +32,9 @@ pub(crate) enum Target {
     Tombolo,
     /// Tombolo through its client library, whose calls share streams.
     Library,
-    /// Tombolo through `tombolo load`.
-    Bulk,
     /// Tombolo through its HTTP/JSON API.
     Http,
     Etcd,
-    /// A server with the gRPC stack of Tombolo that stores nothing.
-    Echo,
     /// A file to which one thread appends, with a sync after each append.
     Disk,
 }
@@ -85,9 +81,7 @@ impl Target {
             Self::Tombolo => "gRPC calls",
             Self::Library => "Rust client",
             Self::Http => "HTTP",
-            Self::Bulk => "`tombolo load`",
             Self::Etcd => "etcd",
-            Self::Echo => "echo",
             Self::Disk => "synced appends",
         }
     }
@@ -95,8 +89,8 @@ impl Target {
     /// The value of `--target`.
     fn argument(self) -> &'static str {
         match self {
-            Self::Tombolo | Self::Echo | Self::Disk => "tombolo",
-            Self::Library | Self::Bulk => "library",
+            Self::Tombolo | Self::Disk => "tombolo",
+            Self::Library => "library",
             Self::Http => "http",
             Self::Etcd => "etcd",
         }
@@ -117,8 +111,6 @@ pub(crate) struct Load {
     pub(crate) seconds: u32,
     /// Whether calls have a token with grants, instead of an administrator's certificate alone.
     pub(crate) has_token: bool,
-    /// Whether the values are JSON documents, instead of random bytes.
-    pub(crate) has_documents: bool,
     /// Worker threads of the load generator; one for each processor if `None`.
     pub(crate) generator_threads: Option<u16>,
     /// Whether it is for the servers of the baseline.
@@ -138,7 +130,6 @@ impl Load {
             warmup: 1,
             seconds,
             has_token: false,
-            has_documents: false,
             generator_threads: None,
             is_baseline: false,
         }
@@ -322,9 +313,6 @@ pub(crate) async fn measure(
     }
     if let Some(threads) = load.generator_threads {
         command.env("TOKIO_WORKER_THREADS", threads.to_string());
-    }
-    if load.has_documents {
-        command.arg("--documents");
     }
     if load.has_token {
         command.arg("--token-file").arg(servers.token_file());

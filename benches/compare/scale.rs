@@ -87,5 +87,5 @@ pub(crate) async fn of_each_node(
     names: &[&'static str],
 ) -> anyhow::Result<Vec<f64>> {
     let sum = |page: &String| names.iter().map(|&it| counters::sum(page, it, "").context(it)).sum();
-    servers.metric_pages(crate::servers::REGIONS[0]).await?.iter().map(sum).collect()
+    servers.metric_pages().await?.iter().map(sum).collect()
 }

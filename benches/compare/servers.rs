@@ -1,4 +1,4 @@
-//! Starts the servers to measure: clusters of Tombolo and etcd, and the echo server.
+//! Starts the servers to measure: clusters of Tombolo and etcd.
 //!
 //! Tombolo and etcd run with their default settings, which sync each write on a majority before it is
 //! acknowledged. etcd only gets a larger quota, because the values of a long run exceed the default.
@@ -13,7 +13,6 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 use tombolo_client::{Client, ClientConfig};
 use tombolo_demo::demo::{Demo, DemoConfig, READY_TIMEOUT};
@@ -60,13 +59,10 @@ pub(crate) struct Cluster {
     pub(crate) founders: Option<u16>,
     /// The server's default if `None`.
     pub(crate) shards: Option<u16>,
-    /// Between two regions.
-    pub(crate) round_trip: Duration,
     /// With TLS, access control, and a token.
     pub(crate) secure: bool,
     /// With a master key on each node.
     pub(crate) encrypts_files: bool,
-    pub(crate) tuning: Tuning,
 }
 
 impl Cluster {
@@ -76,10 +72,8 @@ impl Cluster {
         nodes: 3,
         founders: None,
         shards: None,
-        round_trip: ONE_WAY_DELAY.saturating_mul(2),
         secure: false,
         encrypts_files: false,
-        tuning: Tuning::ServerDefaults,
     };
     pub(crate) const SINGLE_NODE: Self = Self { nodes: 1, ..Self::REGION };
 }
@@ -148,16 +142,7 @@ impl Environment {
     /// # Errors
     /// If a node does not start.
     pub(crate) async fn start(&self, cluster: Cluster) -> anyhow::Result<Servers> {
-        let Cluster {
-            regions,
-            nodes,
-            founders,
-            shards,
-            round_trip,
-            secure,
-            encrypts_files,
-            tuning,
-        } = cluster;
+        let Cluster { regions, nodes, founders, shards, secure, encrypts_files } = cluster;
         let first_port = take_ports()?;
         let shards = shards.map_or_else(|| self.default_shards(), Ok)?;
         let directory = self.new_directory("tombolo")?;
@@ -172,10 +157,10 @@ impl Environment {
                 base_port: Some(first_port),
                 secure,
                 encrypts_files,
-                tuning,
+                tuning: Tuning::ServerDefaults,
                 ..LayoutOptions::default()
             },
-            latencies: Latencies::uniform(round_trip),
+            latencies: Latencies::uniform(2 * ONE_WAY_DELAY),
             program: self.tombolo.clone(),
         })
         .await?;
@@ -249,41 +234,22 @@ impl Environment {
         self.limit(servers).await
     }
 
-    /// Starts the server of [`crate::echo`].
-    ///
-    /// # Errors
-    /// If it does not start.
-    pub(crate) async fn start_echo(&self) -> anyhow::Result<Servers> {
-        let directory = self.new_directory("echo")?;
-        let addresses = free_addresses(1)?;
-        let program = std::env::current_exe().context("finding this executable")?;
-        let options = [("echo", addresses[0].to_string())];
-        let spec = process(&directory, "echo", &program, options);
-        let servers = Servers::start(vec![spec], &addresses, directory).await?;
-        let accepts = async || TcpStream::connect(addresses[0]).await.is_ok();
-        servers.wait_until(accepts).await?;
-        Ok(servers)
-    }
-
     pub(crate) fn new_directory(&self, name: &str) -> anyhow::Result<PathBuf> {
         let directory = tempfile::Builder::new().prefix(name).tempdir_in(&self.data)?;
         Ok(directory.keep())
     }
 
-    /// The versions of the server, and if `compares`, of what it is compared with.
+    /// The versions of the server, and of what it is compared with.
     ///
     /// # Errors
     /// If one of the programs cannot run.
-    pub(crate) fn versions(&self, compares: bool) -> anyhow::Result<String> {
+    pub(crate) fn versions(&self) -> anyhow::Result<String> {
         let version = |program: &Path| {
             let text = output_of(program, ["--version"])?;
             anyhow::Ok(text.lines().next().unwrap_or_default().trim().replace(" Version:", ""))
         };
-        let mut versions = vec![version(&self.tombolo)?];
-        if compares {
-            versions.push(version(&self.etcd)?);
-        }
-        if let Some(baseline) = self.baseline.as_ref().filter(|_| compares) {
+        let mut versions = vec![version(&self.tombolo)?, version(&self.etcd)?];
+        if let Some(baseline) = &self.baseline {
             versions.push(format!("baseline {}", version(baseline)?));
         }
         Ok(versions.join(", "))
@@ -428,26 +394,18 @@ impl Servers {
     /// # Errors
     /// If a node does not reply.
     pub(crate) async fn metrics(&self) -> anyhow::Result<String> {
-        self.metrics_of(REGIONS[0]).await
+        Ok(self.metric_pages().await?.join("\n"))
     }
 
-    /// As [`Self::metrics`], of any region.
+    /// The metrics of each running node of the first region.
     ///
     /// # Errors
     /// If a node does not reply.
-    pub(crate) async fn metrics_of(&self, region: &str) -> anyhow::Result<String> {
-        Ok(self.metric_pages(region).await?.join("\n"))
-    }
-
-    /// The metrics of each running node of a region.
-    ///
-    /// # Errors
-    /// If a node does not reply.
-    pub(crate) async fn metric_pages(&self, region: &str) -> anyhow::Result<Vec<String>> {
+    pub(crate) async fn metric_pages(&self) -> anyhow::Result<Vec<String>> {
         let mut metrics = Vec::new();
         let Some(layout) = self.demo().map(Demo::layout) else { return Ok(metrics) };
-        for node in self.running(region) {
-            let security = layout.security(region);
+        for node in self.running(REGIONS[0]) {
+            let security = layout.security(REGIONS[0]);
             let (status, text) = readiness::get(node.http, "/metrics", &security).await?;
             ensure!(status == 200, "/metrics of {} returned {status}", node.name);
             metrics.push(text);

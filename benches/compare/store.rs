@@ -23,7 +23,7 @@ pub(crate) async fn measure(
     session: &Session,
     environment: &Environment,
     keys_max: u64,
-) -> anyhow::Result<Vec<Run>> {
+) -> anyhow::Result<Run> {
     let options = session.options;
     let seconds_min = if options.is_quick { 1 } else { SECONDS_MIN };
     let load = Load {
@@ -41,12 +41,12 @@ pub(crate) async fn measure(
         session.show_progress(STORE, 1, load);
         let overwrites = run::measure(&environment.data, node, STORE, 1, load);
         let (run, cpu_us) = idle::cpu_until_idle(node, idle::SETTLED, overwrites).await?;
-        Ok(vec![Run {
+        Ok(Run {
             cpu: Some(cpu_us as f64 / run.operations as f64),
             busiest_cpu: None,
             memory_bytes: node.pids().into_iter().find_map(usage::peak_memory),
             ..run
-        }])
+        })
     })
     .await
 }

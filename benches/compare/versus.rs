@@ -12,7 +12,7 @@ use crate::run::{Load, Operation, Run, Target};
 use crate::servers::{Cluster, Servers};
 use crate::session::Session;
 use crate::variant::Variant;
-use crate::{idle, report, schema};
+use crate::{idle, report};
 
 const QUANTITIES: [Quantity; 16] = [
     quantity::THROUGHPUT,
@@ -92,7 +92,6 @@ pub(crate) struct Side {
     /// As for [`Variant::parse`].
     pub(crate) changes: Vec<String>,
     pub(crate) cluster: Cluster,
-    pub(crate) has_schema: bool,
     /// Whether the CPU time of puts includes the flushes and compactions after them.
     pub(crate) counts_flushes: bool,
     /// Whether it runs at the same time as its neighbours that also do. Changes of the machine's speed then
@@ -110,7 +109,6 @@ impl Side {
             name,
             changes: Vec::new(),
             cluster,
-            has_schema: false,
             counts_flushes: false,
             is_concurrent: false,
             load: |load| load,
@@ -125,11 +123,7 @@ impl Side {
 
     async fn start(&self, variant: &Variant, session: &Session) -> anyhow::Result<Servers> {
         let cluster = Cluster { shards: session.options.shards, ..self.cluster };
-        let servers = variant.start(&session.environment, cluster).await?;
-        if self.has_schema {
-            schema::enforce(&servers).await?;
-        }
-        Ok(servers)
+        variant.start(&session.environment, cluster).await
     }
 
     async fn measure(
@@ -167,8 +161,7 @@ pub(crate) async fn measure(
     for (index, (side, variant)) in sides.iter().zip(&variants).enumerate() {
         let started = Box::pin(side.start(variant, session)).await;
         let servers = started.with_context(|| format!("side `{}`", side.name))?;
-        // The load generator stores random bytes, which a schema refuses.
-        if let Some(&load) = loads.first().filter(|load| !load.has_documents) {
+        if let Some(&load) = loads.first() {
             session.store_keys(&servers, load).await?;
         }
         clusters.push((index, side, servers));

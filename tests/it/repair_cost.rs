@@ -1,5 +1,4 @@
-//! The bytes that comparisons and repairs exchange. `scripts/bench repair` measures them with many
-//! keys, and the latency of writes meanwhile.
+//! The bytes that comparisons and repairs exchange.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,7 +1,5 @@
 //! The bytes transferred by a seeding that is interrupted: the regions are partitioned, the leader of
 //! the source is killed, and the new region's node is killed. Little may be sent twice.
-//!
-//! `scripts/bench seed` measures the same with many keys.
 
 use tombolo_client::{
     Client,
