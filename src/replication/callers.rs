@@ -116,7 +116,7 @@ impl LinkCallers {
         })
     }
 
-    /// Asks the caller's region if that is due. `None` if the caller runs an earlier release, or names no
+    /// Asks the caller's region if that is due. `None` if the caller names no process, or no
     /// region of this cluster.
     fn follow(&self, caller: Option<&pb::LinkIdentity>) -> Option<watch::Receiver<Verdict>> {
         let (topology, now) = (self.0.shards.topology(), Instant::now());

@@ -10,17 +10,14 @@ mod pacer;
 mod reports;
 mod subscription;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::OptionFuture;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     Actor, HybridTime, Members, NamespaceId, RegionId, VersionVector, outgoing::Outgoing,
-    policy::Priority, recent::Cursor,
+    recent::Cursor,
 };
 use tombolo_proto::internal::v1::{self as pb, pull_response::Body};
 use tonic::Status;
@@ -38,11 +35,6 @@ use crate::{
     transfer::{Lane, Outbound, Requests, URGENT_BYTES_MAX},
     wire,
 };
-
-/// Without a scheduler, lower priorities yield for this long to a namespace that has sent changes.
-const YIELD_TIME: Duration = Duration::from_secs(1);
-/// The unacknowledged bytes of a namespace that yields: all that another one may have to queue behind.
-const YIELDING_BYTES_MAX: usize = 128 << 10;
 
 /// Sends the changes of one shard to one peer region.
 pub(crate) struct ChangeSender {
@@ -63,8 +55,6 @@ pub(crate) struct ChangeSender {
     changed_policies: Cursor,
     /// The namespace that last got a lane for its backlog. The others come first next time.
     served: NamespaceId,
-    /// When changes of each priority were last sent, if the peer takes only whole messages.
-    sent_at: BTreeMap<Priority, Instant>,
     /// Has all subscriptions whose peer waits for confirmations.
     confirming: BTreeSet<NamespaceId>,
     last_heartbeat_at: Instant,
@@ -98,7 +88,6 @@ impl ChangeSender {
             changed_data: Cursor::default(),
             changed_policies: Cursor::default(),
             served: NamespaceId::CATALOG,
-            sent_at: BTreeMap::new(),
             confirming: BTreeSet::new(),
             last_heartbeat_at: Instant::now(),
         }
@@ -278,22 +267,15 @@ impl ChangeSender {
         let (shard, outbound) = (&self.gate.shard, &self.outbound);
         let Some(subscription) = self.subscriptions.get_mut(&namespace) else { return Ok(()) };
         subscription.pacer.resume();
-        let priority = subscription.pacer.schedule().priority;
-        let is_ahead =
-            |(&other, at): (&Priority, &Instant)| priority < other && at.elapsed() < YIELD_TIME;
-        let yields = !namespace.is_system() && self.sent_at.iter().any(is_ahead);
-        let limit = if yields { YIELDING_BYTES_MAX } else { usize::MAX };
         while subscription.closed.is_none()
             && !subscription.is_trimmed
-            && subscription.outgoing.in_flight_bytes() < self.config.in_flight_bytes.min(limit)
+            && subscription.outgoing.in_flight_bytes() < self.config.in_flight_bytes
         {
             let lane = subscription.lane(shard);
             let may_pass = !subscription.has_backlog && outbound.has_room_for_batch(Lane::Urgent);
             let size = match outbound.has_room_for_batch(lane) {
                 _ if outbound.has_queued(namespace) => return Ok(()),
-                true => Size::UpTo(
-                    self.config.max_batch_bytes.min(outbound.batch_bytes(lane)).min(limit),
-                ),
+                true => Size::UpTo(self.config.max_batch_bytes.min(outbound.batch_bytes(lane))),
                 false if may_pass => {
                     Size::AllWithin(self.config.max_batch_bytes.min(URGENT_BYTES_MAX))
                 }
@@ -307,9 +289,6 @@ impl ChangeSender {
                 subscription.rewind();
                 break;
             };
-            if !outbound.is_scheduled() && !namespace.is_system() {
-                self.sent_at.insert(priority, Instant::now());
-            }
             self.served = if is_urgent { self.served } else { namespace };
             let lane = if is_urgent { Lane::Urgent } else { lane };
             outbound.require_encryption(namespace, self.gate.requires_encryption(namespace));

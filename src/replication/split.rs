@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use tombolo_control::Control;
 use tombolo_core::{
     MemberState, NamespaceId, RegionId, ShardId,
-    level::SPLITS,
     split::SplitDecision,
     token::{decode_split, decode_whole_split, encode_split, encode_whole_split},
 };
@@ -181,7 +180,7 @@ pub(crate) async fn adopt_decisions(control: Control, statuses: Arc<LinkStatuses
             continue;
         };
         pass.pause_for(RETRY_INTERVAL);
-        if SPLITS <= shards.roster().level {
+        if shards.roster().version > 0 {
             let decided = splits.adopt(decision, Instant::now() + INGEST_TIMEOUT).await;
             if pass.check("adopt a decision to split", decided).is_some() {
                 tracing::info!(

@@ -9,7 +9,6 @@
 //! * The messages of one lane arrive whole and in order. Lanes have no order among each other.
 //! * A receipt says only that bytes have left the network. It never counts as an acknowledgement.
 //! * A large message continues on the next connection where the last one has left it.
-//! * A peer of release 0.5 or earlier gets and sends whole messages, without a scheduler.
 
 mod compression;
 mod inbound;

@@ -9,7 +9,7 @@ use tombolo_core::{
     branch::Branches,
     catalog::Namespace,
     codec::{Codec, Reader, Writer},
-    level::{FIRST, of_region, understood},
+    level::{of_region, understood},
     policy::{Epoch, Stamp},
     relay::RelayRequest,
     reports::Report,
@@ -176,7 +176,7 @@ pub(crate) fn link_identity(topology: &Topology, own: Member, to: &Region) -> pb
         protocol: *LINK_PROTOCOLS.end(),
         oldest_protocol: *LINK_PROTOCOLS.start(),
         level: understood(topology.levels.of(topology.region)),
-        written_level: topology.exported_level(),
+        written_level: topology.written_level(),
         from_incarnation: own.incarnation,
         from_joining: own.state.is_joining(),
         key_fingerprints: topology.key.fingerprints(),
@@ -259,7 +259,7 @@ pub(crate) fn read_identity(
         topology.levels.raise_needed(identity.written_level);
     }
     let own_level = topology.levels.of(topology.region);
-    check_levels(&identity, &topology.region_name, own_level, topology.exported_level())
+    check_levels(&identity, &topology.region_name, own_level, topology.written_level())
         .map_err(Status::failed_precondition)?;
     match topology.region_named(&identity.from_region) {
         Some(region) if u32::from(region.id.0) == identity.from_region_number => {
@@ -324,10 +324,12 @@ fn check_levels(
         format!(
             "region `{writer}` writes at release level {written}, and region `{reader}` has level {level}: \
              upgrade `{reader}`, and run `tombolo ctl upgrade finish` there; a new region gets its level \
-             when all of its nodes have started, or a majority from level 3 on"
+             when a majority of its nodes have started"
         )
     };
-    let (level, written) = (identity.level.max(FIRST), identity.written_level.max(FIRST));
+    // A region without a level has the first.
+    let level = identity.level.max(1);
+    let written = identity.written_level;
     if understood(own_level) < written {
         return Err(behind(peer, written, own_name, own_level));
     }
@@ -388,12 +390,15 @@ mod tests {
         let check = |level, written, own, own_written| {
             check_levels(&identity((7, 7), level, written), "us", own, own_written)
         };
-        for (level, written) in [(0, 0), (1, 1), (2, 1), (2, 2), (3, 1)] {
-            assert_eq!(check(level, written, 1, 1), Ok(()), "{level} {written}");
+        for (level, written) in [(9, 9), (10, 9), (10, 10), (11, 9)] {
+            assert_eq!(check(level, written, 9, 9), Ok(()), "{level} {written}");
         }
-        let behind = check(5, 5, 3, 1).unwrap_err();
-        assert!(behind.contains("`eu` writes at release level 3, and region `us` has level 2"));
-        let behind = check(4, 1, 5, 5).unwrap_err();
-        assert!(behind.contains("`us` writes at release level 3, and region `eu` has level 2"));
+        let behind = check(11, 11, 9, 9).unwrap_err();
+        assert!(behind.contains("`eu` writes at release level 6, and region `us` has level 5"));
+        for (code, level) in [(0, 1), (8, 4)] {
+            let behind = check(code, 0, 9, 9).unwrap_err();
+            let text = format!("`us` writes at release level 5, and region `eu` has level {level}");
+            assert!(behind.contains(&text), "{behind}");
+        }
     }
 }

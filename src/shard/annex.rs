@@ -5,7 +5,6 @@ use tokio::time::Instant;
 use tombolo_core::{
     Command, NamespaceId,
     annex::{AnnexChange, AnnexEntry, AnnexKey, ChangeAnnex},
-    level,
     policy::Refusal,
 };
 use tombolo_tasks::blocking;
@@ -13,13 +12,6 @@ use tombolo_tasks::blocking;
 use crate::{error::ShardError, shard::Shard};
 
 impl Shard {
-    /// Whether the region's release level has annexes.
-    pub fn has_annexes(&self) -> bool {
-        level::ANNEXES <= self.topology().levels.of(self.topology().region)
-    }
-
-    /// Does nothing below release level 3.
-    ///
     /// # Errors
     /// See [`ShardError`]. Safe to repeat.
     pub async fn change_annex(
@@ -31,7 +23,7 @@ impl Shard {
         let command = ChangeAnnex { namespace, local: self.actor(), change };
         let command = Command::ChangeAnnex(Box::new(command));
         // After an erasure, not even the Raft log may have the command.
-        while self.has_annexes() && self.stage_of(namespace).takes_repairs() {
+        while self.stage_of(namespace).takes_repairs() {
             match self.propose(&command, deadline).await {
                 Err(ShardError::Overloaded { .. }) if Instant::now() < deadline => {}
                 result => return result.map(drop),
@@ -52,9 +44,8 @@ impl Shard {
         is_intact: bool,
         deadline: Instant,
     ) -> Result<(), ShardError> {
-        let has_level = level::INTACT_SHARDS <= self.topology().levels.of(self.topology().region);
         // After its split, the catalog's shard has no such namespaces, and takes no such command.
-        if has_level && !self.is_sealed() && is_intact != self.was_intact(incarnation).await? {
+        if !self.is_sealed() && is_intact != self.was_intact(incarnation).await? {
             let note = AnnexChange::NoteIntact(is_intact.then_some(incarnation));
             self.change_annex(NamespaceId::CATALOG, note, deadline).await?;
         }

@@ -391,10 +391,8 @@ impl Cleaner {
         };
         let remove = |(it, _): &(Arc<Namespace>, RegionId), values: Vec<(Bytes, Dot)>, time| {
             let (namespace, rule, actor) = (it.id, it.rule, shard.actor());
-            let is_marked = tombolo_core::level::MARKED_EXPIRY <= shard.topology().written_level();
-            let command = if is_marked { Command::Expire } else { Command::ExpireUnmarked };
             commands(&values, VALUES_PER_COMMAND, |values| {
-                command(Expire { namespace, rule, actor, time, values })
+                Command::Expire(Expire { namespace, rule, actor, time, values })
             })
         };
         self.sweep(places, search, remove).await

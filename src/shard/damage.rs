@@ -10,7 +10,6 @@ use tokio::{sync::watch, time::Instant};
 use tombolo_core::{
     Command, Member, MemberState, NamespaceId, ShardId,
     integrity::{ChangeIntegrity, IntegrityChange},
-    level,
 };
 use tombolo_tasks::blocking;
 
@@ -55,11 +54,6 @@ impl Shards {
 }
 
 impl Shard {
-    /// Whether the release level lets the shard record a [`ChangeIntegrity`].
-    pub fn keeps_integrity(&self) -> bool {
-        level::HEALING <= self.topology().written_level()
-    }
-
     /// # Errors
     /// See [`ShardError`]. Safe to repeat.
     pub async fn change_integrity(

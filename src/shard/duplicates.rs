@@ -34,8 +34,6 @@ struct Due {
 }
 
 impl Shard {
-    /// Needs release level 3.
-    ///
     /// # Errors
     /// See [`ShardError`]. Safe to repeat.
     pub async fn change_results(

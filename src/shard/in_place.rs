@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use tokio::time::Instant;
-use tombolo_core::{Actor, HybridTime, NamespaceId, command::Write, level};
+use tombolo_core::{Actor, HybridTime, NamespaceId, command::Write};
 use tombolo_storage::StorageError;
 use tombolo_tasks::blocking;
 
@@ -67,9 +67,6 @@ impl Shard {
         });
         let time = if has_expired.await? { now } else { HybridTime::ZERO };
         self.mark_in_place(write.namespace);
-        if self.topology().written_level() < level::STAMPS {
-            return self.write_at(write, Some(time), deadline).await;
-        }
         let mut stamped = write.clone();
         stamped.stamp.get_or_insert_default().made = self.next_timestamp(deadline).await?;
         self.write_at(&stamped, Some(time), deadline).await

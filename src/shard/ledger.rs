@@ -8,7 +8,6 @@ use tombolo_core::{
     Command, HybridTime, NamespaceId,
     command::ReviewConflict,
     ledger::{LedgerId, LedgerPosition, Mark, MarkChange, Review, ReviewOutcome},
-    level,
 };
 use tombolo_tasks::blocking;
 
@@ -20,7 +19,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Shard {
     /// Marks an entry of the ledger, or removes its mark for `None`. Does nothing if there is no such
-    /// entry. The caller has checked that the region has the level [`tombolo_core::level::REVIEWS`].
+    /// entry.
     ///
     /// # Errors
     /// See [`ShardError`]. Safe to repeat.
@@ -31,7 +30,6 @@ impl Shard {
         outcome: Option<ReviewOutcome>,
         deadline: Instant,
     ) -> Result<(), ShardError> {
-        let topology = self.topology();
         let change = match outcome {
             Some(outcome) => {
                 // The present review may be that of a region whose clock is ahead.
@@ -39,16 +37,13 @@ impl Shard {
                 let present = head.and_then(|it| it.review).map_or(HybridTime::ZERO, |it| it.time);
                 MarkChange::Review(Review { outcome, time: self.clock().now().max(present.next()) })
             }
-            None if level::SHARED_MARKS <= topology.levels.of(topology.region) => {
-                MarkChange::Reopen
-            }
-            None => MarkChange::Clear,
+            None => MarkChange::Reopen,
         };
         self.change_mark(namespace, (entry, change), deadline).await
     }
 
     /// Merges the marks of another region into those of the entries that this ledger has. Returns whether
-    /// any has changed. Needs release level 3.
+    /// any has changed.
     ///
     /// # Errors
     /// See [`ShardError`]. Safe to repeat.

@@ -74,8 +74,8 @@ impl Shard {
         }
     }
 
-    /// Raises the fencing counter to at least `minimum`, and returns it. It stays lower below release level 3,
-    /// and if a new incarnation begins meanwhile.
+    /// Raises the fencing counter to at least `minimum`, and returns it. It stays lower if a new
+    /// incarnation begins meanwhile.
     ///
     /// # Errors
     /// See [`ShardError`]. Safe to repeat.

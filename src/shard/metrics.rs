@@ -238,8 +238,7 @@ impl Shards {
 
     fn write_clocks(&self, out: &mut Exposition<'_>) -> fmt::Result {
         let nodes = self.clock().nodes();
-        // `node` is the deprecated name of the label.
-        out.each(["peer_node", "node"], nodes.into_iter().map(|clock| ([clock.node; 2], clock)))
+        out.each(["peer_node"], nodes.into_iter().map(|clock| ([clock.node], clock)))
             .gauge(
                 "tombolo_clock_offset_seconds",
                 "How far a node's clock is ahead of the region's median clock, as measured by \

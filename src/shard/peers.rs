@@ -119,9 +119,6 @@ impl Shard {
         &self,
         namespaces: &BTreeSet<NamespaceId>,
     ) -> Result<(), ShardError> {
-        if !self.keeps_integrity() {
-            return Ok(());
-        }
         let regions = Vec::from_iter(self.present_peers().into_iter().map(|it| self.actor_of(it)));
         let record = |id| {
             let confirmed = regions.iter().filter_map(|&it| Some((it, self.confirmed(id, it)?)));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::{sync::MutexGuard, time::Instant};
 use tombolo_core::{
     Actor, Member, MemberState, NamespaceId, RegionId, Rule, VersionVector, annex::AnnexChange,
-    command::LinkSetting, level,
+    command::LinkSetting,
 };
 
 use crate::{error::ShardError, shard::Shard};
@@ -62,10 +62,7 @@ impl<'a> Restore<'a> {
         rule: Rule,
         deadline: Instant,
     ) -> Result<(), ShardError> {
-        let topology = self.shard.topology();
-        if topology.peers().is_empty()
-            || topology.levels.of(topology.region) < level::RESTORED_RULES
-        {
+        if self.shard.topology().peers().is_empty() {
             return Ok(());
         }
         self.shard.change_annex(namespace, AnnexChange::NoteRule(rule), deadline).await

@@ -186,11 +186,9 @@ impl Puller {
         let abandoned = live.abandoned_write(member).filter(|_| !Bug::AbandonedBackup.is_on());
         // No frontier says which history such records are of.
         let is_unchecked = begins && !self.shard.store().partly_imported().is_empty();
-        if abandoned.is_none()
-            && !is_unchecked
-            && (!begins || self.mark_unshared(contact, deadline).await?)
-        {
+        if abandoned.is_none() && !is_unchecked {
             if begins {
+                self.mark_unshared(contact, deadline).await?;
                 let is_intact = handshake.is_intact_before(member.incarnation)
                     && contact.regression().is_none();
                 self.shard.note_intact(member.incarnation, is_intact, deadline).await?;

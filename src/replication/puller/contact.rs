@@ -35,8 +35,7 @@ pub(crate) struct Contact {
     pub(super) governed: BTreeMap<NamespaceId, (Histories, bool)>,
     /// The policies that the peer has recorded.
     pub(crate) policies: BTreeMap<NamespaceId, PeerPolicy>,
-    /// When each of the peer's namespaces was created. Empty if the peer takes this region for active, or
-    /// runs an earlier release.
+    /// When each of the peer's namespaces was created. Empty if the peer takes this region for active.
     pub(super) created: BTreeMap<NamespaceId, HybridTime>,
     /// The namespaces that the peer knows to be deleted, unless it takes this region for active.
     pub(super) deleted: BTreeSet<NamespaceId>,

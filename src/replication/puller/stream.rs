@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 
 use futures::{
@@ -466,8 +465,7 @@ impl<'a> Stream<'a> {
         stream: &Inbound<pb::PullResponse>,
         silence: &mut (Instant, Allowance),
     ) -> Result<(), PullError> {
-        let usual = if stream.is_scheduled() { STREAM_HEARTBEAT_INTERVAL } else { Duration::ZERO };
-        let limit = usual + self.puller.config.watchdog;
+        let limit = STREAM_HEARTBEAT_INTERVAL + self.puller.config.watchdog;
         if stream.silence() <= FRONTIER_INTERVAL {
             *silence = (Instant::now(), stream.motion().allowance());
         } else if silence.0.elapsed() >= limit {

@@ -7,7 +7,6 @@ use tokio::{sync::mpsc, time::Instant};
 use tombolo_core::{
     Actor, NamespaceId, VersionVector,
     catalog::Namespace,
-    level,
     pending::Pending,
     policy::{Schedule, Stamp},
     relay::RelayRequest,
@@ -24,8 +23,7 @@ use crate::{
     wire,
 };
 
-/// A peer that reports nothing on a namespace with a policy for this long does not serve it. From
-/// [`level::QUIET_LINKS`] on, it must also have said so.
+/// A peer that has withdrawn a namespace with a policy, and reports nothing on it for this long, does not serve it.
 const SILENCE_MAX: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
 
 /// The time between two acknowledgements of writes that the peer has not sent. The peer also learns of these writes from
@@ -146,11 +144,10 @@ impl Stream<'_> {
         self.restart_stuck().await?;
         self.resume_trimmed().await?;
         due.iter().for_each(|&id| self.update_lag(id));
-        let is_quiet = self.is_quiet();
         self.dirty.settle_except(|id| {
             let is_active = |it: &Subscription| {
                 it.held_reports.is_some()
-                    || (it.served_at.is_some() && (it.is_withdrawn || !is_quiet))
+                    || (it.served_at.is_some() && it.is_withdrawn)
                     || (it.has_policy() && it.relayed != RelayRequest::default())
                     || it.acknowledged.is_awaited
                     || !it.acknowledged.awaited.is_empty()
@@ -178,10 +175,6 @@ impl Stream<'_> {
             && position.frontier != known.frontier
             && !position.frontier.iter().any(is_news)
             && Position { frontier: known.frontier.clone(), ..position } == *known
-    }
-
-    fn is_quiet(&self) -> bool {
-        level::QUIET_LINKS <= self.puller.shard.topology().written_level()
     }
 
     /// Makes all namespaces due if the peer has split the shard, or relays other regions than before.
@@ -305,10 +298,10 @@ impl Stream<'_> {
 
     /// Updates which regions the peer relays. Changes that then arrive from two peers are skipped.
     async fn update_relays(&mut self, ids: &BTreeSet<NamespaceId>) -> Result<(), PullError> {
-        let (puller, is_quiet) = (self.puller, self.is_quiet());
+        let puller = self.puller;
         for &id in ids {
             if let Some(it) = self.subscriptions.get_mut(&id)
-                && (it.is_withdrawn || !is_quiet)
+                && it.is_withdrawn
                 && it.served_at.take_if(|at| at.elapsed() > SILENCE_MAX).is_some()
             {
                 puller.paths.down_in(id, puller.peer.id);

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use tombolo_core::{catalog::Namespace, level::POLICIES, policy::NamespacePolicy};
+use tombolo_core::{catalog::Namespace, policy::NamespacePolicy};
 
 use super::{Contact, PullError, Puller, broken};
 
@@ -38,26 +38,22 @@ impl Puller {
     }
 
     /// Records version 0 for them, which has the time of their creation. They are then suspended until the
-    /// region has the cluster's catalog. Returns whether the shard may keep its data.
+    /// region has the cluster's catalog.
     pub(super) async fn mark_unshared(
         &self,
         contact: &Contact,
         deadline: Instant,
-    ) -> Result<bool, PullError> {
+    ) -> Result<(), PullError> {
         if self.shard.is_sealed() {
-            return Ok(true);
+            return Ok(());
         }
-        let (topology, unshared) = (self.shard.topology(), self.unshared(contact)?);
-        if topology.levels.of(topology.region) < POLICIES {
-            return Ok(!unshared.iter().any(|it| contact.created.contains_key(&it.id)));
-        }
-        for namespace in unshared {
+        for namespace in self.unshared(contact)? {
             if self.shard.store().policy(namespace.id).is_none() {
                 let initial = NamespacePolicy::initial(&namespace);
                 self.shard.record_policy(initial, false, deadline).await?;
             }
         }
-        Ok(true)
+        Ok(())
     }
 
     fn unshared(&self, contact: &Contact) -> Result<Vec<Arc<Namespace>>, PullError> {

@@ -10,7 +10,6 @@ use tombolo_core::{
     catalog::Namespace,
     element::user_key,
     late::{LateIndex, LateWrite, Takeover},
-    level,
     policy::EpochKind,
     repair::{RecordDiff, SiblingDiff},
 };
@@ -33,9 +32,6 @@ pub(super) fn each_entry(
         (shard.store(), shard.stamp(namespace).epoch, shard.clock().now());
     let (index, frontier) = (shard.late_index(namespace)?, shard.frontier(namespace));
     let lacks_cut = epoch.kind() != EpochKind::Planned && !index.takeovers.contains_key(&epoch);
-    if shard.topology().written_level() < level::LATE_WRITES {
-        return Ok(());
-    }
     let pruned =
         store.annex(namespace, AnnexKey::LedgerPruned)?.filter(|_| !known.covers_all(&frontier));
     if pruned.is_some_and(|it| !send(it.to_bytes())) || (index.takeovers.is_empty() && !lacks_cut) {

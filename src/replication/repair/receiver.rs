@@ -6,11 +6,9 @@
 //! * `comparison`: exchanges the leaves that differ.
 //! * `session`: stages what has arrived, in pages.
 //! * `regain`: takes the values that this side has lost.
-//! * `guard`: keeps damage from being staged below release level 4.
 
 mod comparison;
 mod exchange;
-mod guard;
 mod reader;
 mod regain;
 mod session;
@@ -160,8 +158,7 @@ pub(crate) struct Repair {
     pub(crate) config: ReplicationConfig,
     /// Whether the source may be handing the namespace over.
     pub(crate) accepts_leaver: bool,
-    /// Whether the stream can deliver the same changes. Below release level 4, the repair then fails instead of
-    /// copying damage.
+    /// Whether the stream can deliver the same changes.
     pub(crate) is_optional: bool,
     /// This region's account when the repair began. With another one, it may have erased what was staged.
     pub(crate) account: Option<Account>,
@@ -195,7 +192,7 @@ impl Repair {
         if purpose != Purpose::Check {
             self.finish_earlier_repair().await?;
         }
-        let can_regain = self.shard.keeps_integrity() && self.shard.holds(self.namespace.id);
+        let can_regain = self.shard.holds(self.namespace.id);
         if can_regain && purpose == Purpose::Check {
             return self.regain().await;
         }
@@ -379,9 +376,8 @@ impl Repair {
             leaves.extend(repair::differing_leaves(&local.tree, high, &block));
             source_nodes[usize::from(high)] = digest;
         }
-        let forgotten = wire::decode_frontier(header.forgotten)?;
         Ok(Comparison {
-            source_forgotten: self.shard.keeps_integrity().then_some(forgotten),
+            source_forgotten: wire::decode_frontier(header.forgotten)?,
             source_loss: header.has_loss.then(|| Loss {
                 leaves: header
                     .lost_leaves

@@ -6,7 +6,6 @@ use tombolo_core::{
     NamespaceId, RequestId, VersionVector,
     codec::{Codec, DecodeError, Reader, Writer},
     command::RequestResult,
-    level,
 };
 use tombolo_proto::internal::v1 as pb;
 use tombolo_shard::Shard;
@@ -23,7 +22,7 @@ pub(super) fn each_page(
     (known, frontier): (&VersionVector, &VersionVector),
     mut send: impl FnMut(pb::RepairRest) -> bool,
 ) -> Result<(), StorageError> {
-    if known.covers_all(frontier) || shard.topology().written_level() < level::REQUEST_TRAILS {
+    if known.covers_all(frontier) {
         return Ok(());
     }
     let mut send = |results: Vec<Bytes>| {

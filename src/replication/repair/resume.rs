@@ -208,10 +208,7 @@ impl Replies {
             };
             let left = async {
                 outbound.closed().await;
-                if outbound.is_scheduled()
-                    && begun_at.elapsed() >= AGE_MIN
-                    && self.outbound().is_some()
-                {
+                if begun_at.elapsed() >= AGE_MIN && self.outbound().is_some() {
                     tokio::time::sleep(2 * RESUME_TIME).await;
                 }
             };

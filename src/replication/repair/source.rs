@@ -13,7 +13,6 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     NamespaceId, Record, VersionVector,
     integrity::Integrity,
-    level,
     merkle::{Block, FAN_OUT},
     policy::{Stage, Stamp},
     repair::{self, RecordDiff},
@@ -24,8 +23,7 @@ use tombolo_tasks::{RateLimiter, spawn_low_priority};
 use tonic::Status;
 
 use super::{
-    check_history, decode_block, decode_digests, encode_block, encode_sparse_node, late,
-    policy_rate, results,
+    check_history, decode_block, decode_digests, encode_sparse_node, late, policy_rate, results,
     resume::{Connection, Replies},
 };
 use crate::{
@@ -96,8 +94,6 @@ struct Session<'a> {
     omitted: VersionVector,
     keys_only: bool,
     replies: &'a Replies,
-    /// Whether the receiver knows the messages of release 0.6.
-    is_scheduled: bool,
     /// Of all messages after the first, because they must arrive in order.
     lane: Lane,
     limiter: RateLimiter,
@@ -157,7 +153,6 @@ impl<'a> Session<'a> {
             omitted,
             keys_only,
             replies,
-            is_scheduled: open.transfer.is_some(),
             limiter: RateLimiter::default(),
             shutdown,
         })
@@ -189,14 +184,7 @@ impl<'a> Session<'a> {
         let differing = repair::differing_nodes(&self.receiver_nodes, &tree.nodes());
         let node = |high: u8| {
             let block = tree.block(high).unwrap_or([0; FAN_OUT]);
-            if self.is_scheduled {
-                return encode_sparse_node(
-                    high,
-                    &block,
-                    self.receiver_nodes[usize::from(high)] == 0,
-                );
-            }
-            pb::RepairNode { node: high.into(), leaves: encode_block(&block), ..Default::default() }
+            encode_sparse_node(high, &block, self.receiver_nodes[usize::from(high)] == 0)
         };
         let stamp = self.gate.may_serve(self.namespace, self.asked).map_err(withheld)?;
         let Integrity { forgotten, loss, .. } = self.snapshot.integrity();
@@ -219,12 +207,8 @@ impl<'a> Session<'a> {
         let digests = decode_digests(&request.digests).ok_or_else(|| malformed("digests"))?;
         let records = self.snapshot.leaf(leaf).map_err(|error| unreadable(&error))?;
         let found = repair::compare_leaf(&records, digests, &self.omitted);
-        let shard = &self.gate.shard;
         // The siblings of a key can exceed a log entry.
-        let part_bytes = match level::LARGE_VALUES <= shard.topology().written_level() {
-            true => shard.group().command_bytes_max() / 2,
-            false => usize::MAX,
-        };
+        let part_bytes = self.gate.shard.group().command_bytes_max() / 2;
         let (mut offers, page_bytes) = (Vec::new(), self.page_bytes());
         for diff in found.diffs.into_iter().flat_map(|diff| diff.into_parts(part_bytes)) {
             if answers.bytes >= page_bytes {
@@ -244,15 +228,11 @@ impl<'a> Session<'a> {
     }
 
     fn send_answers(&self, Answers { answers, .. }: Answers) -> Result<(), Status> {
-        if self.is_scheduled && !answers.is_empty() {
-            let checksum = wire::checksum(answers.iter().flat_map(|answer| &answer.offers));
-            return self
-                .send(pb::repair_response::Body::Answers(pb::RepairAnswers { answers, checksum }));
+        if answers.is_empty() {
+            return Ok(());
         }
-        answers.into_iter().try_for_each(|answer| {
-            let checksum = wire::checksum(&answer.offers);
-            self.send(pb::repair_response::Body::Answer(pb::RepairAnswer { checksum, ..answer }))
-        })
+        let checksum = wire::checksum(answers.iter().flat_map(|answer| &answer.offers));
+        self.send(pb::repair_response::Body::Answers(pb::RepairAnswers { answers, checksum }))
     }
 
     /// The size of a message that takes only a moment, on the link and at the namespace's rate.

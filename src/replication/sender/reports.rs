@@ -1,13 +1,12 @@
 //! What a sender tells its peer beside changes: reports, confirmations of third regions, and signs of life.
 //!
-//! A late report only delays the collection of tombstones, so reports are rare. For a peer of release 0.5 or earlier,
-//! each stream still repeats them, because that peer takes a silent stream for a broken one.
+//! A late report only delays the collection of tombstones, so reports are rare.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
 use tokio::time::Instant;
-use tombolo_core::{Actor, Members, NamespaceId, RegionId, VersionVector, level, reports::Report};
+use tombolo_core::{Actor, Members, NamespaceId, RegionId, VersionVector, reports::Report};
 use tombolo_proto::internal::v1::{self as pb, pull_response::Body};
 use tombolo_shard::{DirtyNamespaces, Shard};
 
@@ -109,14 +108,11 @@ impl ChangeSender {
         let (now, shard) = (Instant::now(), &self.gate.shard.clone());
         let own_level = shard.topology().levels.of(shard.topology().region);
         let has_new_level = std::mem::replace(&mut self.level, own_level) < own_level;
-        let is_quiet = level::QUIET_LINKS <= shard.topology().written_level();
         // The peer learns the steps of a split from heartbeats.
-        let is_sparing = is_quiet
-            && self.outbound.is_scheduled()
-            && !shard.topology().splits.must_split(shard.id());
+        let is_sparing = !shard.topology().splits.must_split(shard.id());
         self.follow_shard();
         let earlier = std::mem::replace(&mut self.members, shard.store().members());
-        self.take_turns(has_new_level || earlier != self.members || !is_quiet);
+        self.take_turns(has_new_level || earlier != self.members);
         self.sending.extend(&self.reporting);
         for &namespace in &self.reporting {
             let Some(subscription) = self.subscriptions.get_mut(&namespace) else { continue };
@@ -125,7 +121,6 @@ impl ChangeSender {
                 subscription.reports.last = None;
                 if subscription.closed.is_some()
                     && std::mem::take(&mut subscription.reports.is_announced)
-                    && is_quiet
                 {
                     send(&self.outbound, Body::Heartbeat(heartbeat(shard, namespace)));
                 }

@@ -4,14 +4,7 @@
 //! parts would occupy the window of all streams. It does leave them unread for `ctl link limit`, which the sender then
 //! takes for the rate of the link.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, future::BoxFuture, stream};
@@ -98,7 +91,6 @@ struct Shared {
     queued: watch::Sender<usize>,
     /// When the stream has last delivered anything, or was held back by the limit.
     active_at: Mutex<Instant>,
-    is_scheduled: AtomicBool,
 }
 
 /// The messages of a stream. Dropping it ends the stream.
@@ -113,7 +105,6 @@ impl Call {
         let shared = Arc::new(Shared {
             queued: watch::Sender::new(0),
             active_at: Mutex::new(Instant::now()),
-            is_scheduled: AtomicBool::new(false),
         });
         let (link, transfers) = ((peer, shard), Arc::clone(transfers));
         Self { offered: transfers.partials.of(link), transfers, link, receipts: None, shared }
@@ -133,13 +124,11 @@ impl Call {
         &mut self,
         requests: mpsc::Receiver<R>,
     ) -> tonic::Request<impl Stream<Item = R> + Send + use<R>> {
-        let (shared, (sender, receipts)) = (Arc::clone(&self.shared), mpsc::unbounded_channel());
+        let (sender, receipts) = mpsc::unbounded_channel();
         self.receipts = Some(sender);
         // Receipts keep the stream open, so a message must say that the requests have ended.
-        let end = stream::iter(std::iter::once(()).filter_map(move |()| {
-            let end = pb::Receipt { ends_requests: true, ..pb::Receipt::default() };
-            shared.is_scheduled.load(Ordering::Relaxed).then(|| R::from_receipt(end))
-        }));
+        let end = pb::Receipt { ends_requests: true, ..pb::Receipt::default() };
+        let end = stream::iter([R::from_receipt(end)]);
         let receipts = UnboundedReceiverStream::new(receipts).map(R::from_receipt);
         let mut request =
             tonic::Request::new(stream::select(ReceiverStream::new(requests).chain(end), receipts));
@@ -232,11 +221,6 @@ impl<M> Inbound<M> {
     pub(crate) const fn motion(&self) -> &Motion {
         &self.motion
     }
-
-    /// Whether the peer sends parts, and so knows the other messages of release 0.6, too. Known after the first message.
-    pub(crate) fn is_scheduled(&self) -> bool {
-        self.shared.is_scheduled.load(Ordering::Relaxed)
-    }
 }
 
 /// The parts of a message that have arrived.
@@ -265,13 +249,11 @@ impl Reader {
         let mut queued = shared.queued.subscribe();
         let mut tidy = tokio::time::interval(TIDY_INTERVAL);
         loop {
-            let (bytes, is_scheduled) =
-                (*queued.borrow_and_update(), shared.is_scheduled.load(Ordering::Relaxed));
+            let bytes = *queued.borrow_and_update();
             self.confirm(pb::Receipt { is_full: bytes >= FULL_BYTES, ..self.receipt });
-            let has_room = bytes < if is_scheduled { QUEUED_BYTES_MAX } else { FULL_BYTES };
             // Cancellation safe: a response is received whole.
             let mut response = tokio::select! {
-                response = responses.next(), if has_room => match response {
+                response = responses.next(), if bytes < QUEUED_BYTES_MAX => match response {
                     Some(response) => response?,
                     None => return Ok(()),
                 },
@@ -284,11 +266,8 @@ impl Reader {
             };
             *shared.active_at.lock() = Instant::now();
             let message = if let Some(part) = response.take_part() {
-                shared.is_scheduled.store(true, Ordering::Relaxed);
                 self.join(&part).await?
             } else {
-                // An earlier release takes no receipts, and waits for the end of the requests.
-                self.call.receipts.take_if(|_| !is_scheduled);
                 let bytes = response.encoded_len();
                 self.obey_limit(if response.is_payload() { bytes } else { 0 }).await;
                 Some((response, bytes))

@@ -52,8 +52,7 @@ pub(crate) struct Outbound<M>(Arc<Shared<M>>);
 pub(crate) struct Responses<M>(Arc<Shared<M>>);
 
 struct Shared<M> {
-    /// `None` if the peer takes only whole messages.
-    scheduler: Option<Arc<Scheduler>>,
+    scheduler: Arc<Scheduler>,
     state: Mutex<State<M>>,
     /// Changes when a lane has room that someone waits for. True once the peer has disconnected.
     room: watch::Sender<bool>,
@@ -101,7 +100,7 @@ impl Transfers {
         transfer: Option<pb::Transfer>,
         shares_contexts: bool,
     ) -> (Outbound<M>, Responses<M>) {
-        let scheduler = transfer.is_some().then(|| self.scheduler(peer, connection));
+        let scheduler = self.scheduler(peer, connection);
         let state = Mutex::new(State {
             lanes: Default::default(),
             ratios: [1; 4],
@@ -150,19 +149,14 @@ impl<M: Response> Outbound<M> {
         (requests, Box::pin(task))
     }
 
-    /// Whether the peer takes parts, and so knows the other messages of release 0.6, too.
-    pub(crate) fn is_scheduled(&self) -> bool {
-        self.0.scheduler.is_some()
-    }
-
     /// Whether only the link keeps the queued messages waiting, and not the peer.
     pub(crate) fn waits_for_link(&self) -> bool {
-        self.is_scheduled() && !self.0.state.lock().is_paused
+        !self.0.state.lock().is_paused
     }
 
     /// Whether an end of the requests is the peer's, and not that of a broken connection.
     pub(crate) fn has_all_requests(&self) -> bool {
-        !self.is_scheduled() || self.0.state.lock().requests_have_ended
+        self.0.state.lock().requests_have_ended
     }
 
     /// Waits until the stream is over.
@@ -173,13 +167,13 @@ impl<M: Response> Outbound<M> {
     /// A size for the next message of a lane that keeps other messages waiting only for a moment.
     pub(crate) fn batch_bytes(&self, lane: Lane) -> usize {
         let ratio = self.0.state.lock().ratios[lane as usize];
-        self.0.scheduler.as_ref().map_or(usize::MAX, |scheduler| scheduler.batch_bytes() * ratio)
+        self.0.scheduler.batch_bytes() * ratio
     }
 
     /// Whether it is this stream's turn to show that its connection works. Ask about once a second.
     pub(crate) fn takes_heartbeat(&self) -> bool {
         self.0.state.lock().compressor.drop_idle();
-        self.0.scheduler.as_ref().is_some_and(|scheduler| scheduler.takes_heartbeat())
+        self.0.scheduler.takes_heartbeat()
     }
 
     /// Whether a lane would take a batch of changes. A lane for backlogs takes one at a time.
@@ -239,8 +233,7 @@ impl<M: Response> Outbound<M> {
             is_payload,
             ticket: None,
         };
-        let digest =
-            (self.is_scheduled() && length >= RESUMED_BYTES_MIN).then(|| xxh3_64(queued.encode()));
+        let digest = (length >= RESUMED_BYTES_MIN).then(|| xxh3_64(queued.encode()));
         let mut state = self.0.state.lock();
         if let Some(digest) = digest {
             let known = state.partials.extract_if(.., |partial| partial.digest == digest).last();
@@ -301,23 +294,22 @@ impl<M> Shared<M> {
     where
         M: 'a,
     {
-        let Some(scheduler) = &self.scheduler else { return };
         for (ticket, _) in lanes.filter_map(|lane| lane.front_mut()?.ticket.take()) {
-            scheduler.withdraw(ticket);
+            self.scheduler.withdraw(ticket);
         }
     }
 
     fn take_receipt(&self, receipt: pb::Receipt) {
         let mut state = self.state.lock();
         state.requests_have_ended |= receipt.ends_requests;
-        let Some(scheduler) = self.scheduler.as_ref().filter(|_| !receipt.ends_requests) else {
+        if receipt.ends_requests {
             return;
-        };
+        }
         while state.arrived < receipt.parts
             && let Some(flight) = state.flights.pop_front()
         {
             state.arrived += 1;
-            scheduler.land(&flight, true);
+            self.scheduler.land(&flight, true);
         }
         if std::mem::replace(&mut state.is_paused, receipt.is_full) != receipt.is_full {
             self.withdraw(state.lanes.iter_mut());
@@ -339,9 +331,7 @@ impl<M> Shared<M> {
 impl<M: Response> Shared<M> {
     /// The lane that may send now.
     fn next_lane(&self, state: &mut State<M>) -> Option<Lane> {
-        let Some(scheduler) = &self.scheduler else {
-            return Lane::ALL.into_iter().find(|&lane| !state.lanes[lane as usize].is_empty());
-        };
+        let scheduler = &self.scheduler;
         if state.is_paused {
             return None;
         }
@@ -366,14 +356,12 @@ impl<M: Response> Shared<M> {
     /// The first message of a lane, or its next part.
     fn take(&self, state: &mut State<M>, lane: Lane) -> Result<M, Status> {
         let lost = || Status::internal("a lane has lost its message");
-        let Some(scheduler) = &self.scheduler else {
-            return self.pop(state, lane).and_then(|queued| queued.message).ok_or_else(lost);
-        };
+        let scheduler = &self.scheduler;
         let queued = state.lanes[lane as usize].front_mut().ok_or_else(lost)?;
         let is_payload = queued.is_payload;
         let turn = scheduler.turn(is_payload);
         let is_slow = queued.ticket.is_some_and(|(_, since)| since.elapsed() >= SLOW_AFTER);
-        // The first response tells the peer that this side knows parts.
+        // A peer of release 0.6 sends receipts only if the first response is a part.
         let is_first = !std::mem::replace(&mut state.has_begun, true);
         if queued.length < COMPRESSED_BYTES_MIN && !turn.needs_part && !is_first {
             let bytes = queued.length;
@@ -440,9 +428,7 @@ impl<M> Drop for Responses<M> {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
         self.0.withdraw(state.lanes.iter_mut());
-        if let Some(scheduler) = &self.0.scheduler {
-            state.flights.drain(..).for_each(|flight| scheduler.land(&flight, false));
-        }
+        state.flights.drain(..).for_each(|flight| self.0.scheduler.land(&flight, false));
         drop(state);
         self.0.room.send_replace(true);
     }

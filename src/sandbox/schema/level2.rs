@@ -8,7 +8,6 @@ use serde_json::Value;
 use crate::{
     ENFORCE_FORMATS,
     shape::{Graph, Limits, Targets},
-    text,
 };
 
 pub(crate) const BYTES_MAX: usize = 256 << 10;
@@ -23,10 +22,6 @@ const LIMITS: Limits = Limits {
 };
 const PATTERNS_SIZE_MAX: u64 = 20_000;
 const PATTERN_BYTES_MAX: usize = 1 << 20;
-
-pub(crate) fn accepts(text: &[u8]) -> bool {
-    text.len() <= BYTES_MAX && text::parse(text).is_ok_and(|it| targets(text, &it).is_some())
-}
 
 /// The targets of the references in `schema`, which is the parsed `text`; `None` if 0.3 refuses it.
 pub(crate) fn targets(text: &[u8], schema: &Value) -> Option<Targets> {

@@ -125,14 +125,6 @@ impl Schema {
         Ok(Self { validator, costs: shape.costs, warnings })
     }
 
-    /// Whether nodes of release level 2 compile this schema, and enforce all of it. Blocks.
-    ///
-    /// # Errors
-    /// If no thread can be started.
-    pub fn suits_level_2(text: &[u8]) -> io::Result<bool> {
-        on_large_stack(|| level2::accepts(text))
-    }
-
     /// Sentences for the operator about the parts of the schema that are ignored.
     pub fn warnings(&self) -> &[String] {
         &self.warnings

@@ -554,7 +554,6 @@ impl BackupService for BackupApi {
     ) -> Result<Response<pb::ExportChangesResponse>, Status> {
         let (deadline, request) =
             (self.gateway.call_options(&request).deadline, request.into_inner());
-        self.gateway.require_level(level::STAMPS, "exporting changes", deadline).await?;
         let id = self.gateway.routing.shard_of_number(request.shard.into())?;
         ask_shard(&self.snapshots.regions, id, &ReadChanges { request }, deadline)
             .await
@@ -590,9 +589,6 @@ impl BackupService for BackupApi {
         let report = message.report.clone().ok_or_else(|| {
             Reason::RequestInvalid.status("the request has no report of a backup", &[])
         })?;
-        if matches!(report, Report::Continuous(_)) {
-            self.gateway.require_level(level::STAMPS, "a continuous backup", call.deadline).await?;
-        }
         let local = || async {
             let report = decode_report(report.clone(), shards.clock().now());
             let recorded = self.gateway.catalog().record_backup(&report, call.deadline).await;

@@ -114,13 +114,11 @@ impl ClusterApi {
         read.await.map_err(|error| self.gateway.status(error))?;
         // A new region creates its roster as soon as all nodes respond, and then places its shards.
         let mut roster = shards.catalog_shard().store().watch_roster();
-        let is_complete =
-            |it: &Arc<Roster>| it.is_placed() || (1..level::PLACEMENT).contains(&it.level);
-        let is_late =
-            tokio::time::timeout(ROSTER_TIMEOUT, roster.wait_for(is_complete)).await.is_err();
+        let placed = roster.wait_for(|roster| roster.is_placed());
+        let is_late = tokio::time::timeout(ROSTER_TIMEOUT, placed).await.is_err();
         if is_late && roster.borrow().version == 0 {
-            let text = "this region cannot change its nodes or shards yet: all of them must be running, \
-                            with a version that supports it";
+            let text = "this region cannot change its nodes or shards yet: a majority of its \
+                        nodes must be running";
             return Err(Reason::NodeNeeded.status(text, &[]));
         }
         Ok(())

@@ -18,7 +18,6 @@ use tombolo_core::{
     erasure::{COPY_LABEL, KeyErasure, Selection, copies_of},
     key::check_key,
     key_hash::hash_of_key,
-    level,
     split::RangeShards,
 };
 use tombolo_edge::{
@@ -93,7 +92,6 @@ impl ErasureApi {
         let (selection, start, end) = decode_selection(namespace.id, wanted)?;
         let granted = namespace.check_range(Verb::Write, &start, end.as_deref());
         gateway.require_granted(namespace.id, granted, call).await?;
-        gateway.require_level(level::KEY_ERASURES, "erasing keys", call.deadline).await?;
         gateway.require_all_held(namespace.id, &RangeShards::default(), call.deadline).await?;
         Ok(Target { namespace: namespace.id, selection, start, end })
     }

@@ -247,13 +247,6 @@ impl NamespaceService for NamespaceApi {
         // regions know the rule.
         let has_policy = matches!(requested.rule, Rule::Bounded | Rule::Json)
             || message.namespace.as_ref().is_some_and(|it| it.policy.is_some());
-        // An earlier version on the leader would ignore the policy.
-        if has_policy && self.gateway.catalog().check_own_policy_level().is_err() {
-            self.gateway.refresh_catalog(call.deadline).await?;
-            self.gateway.shards().await_own_level(call.deadline).await;
-            self.gateway.catalog().check_own_policy_level().map_err(|error| self.status(error))?;
-        }
-        self.check_levels(message.namespace.as_ref(), call.deadline).await?;
         if message.validate_only && !has_policy {
             self.gateway.refresh_catalog(call.deadline).await?;
             if self.gateway.shards().catalog().current().named(&requested.name).is_some() {
@@ -267,9 +260,6 @@ impl NamespaceService for NamespaceApi {
         // Wait for `ack_regions` on this node; don't forward it.
         let ack_regions = std::mem::take(&mut message.ack_regions);
         let local = || async {
-            if changes::has_ttl(message.namespace.as_ref().and_then(|it| it.policy.as_ref())) {
-                self.check_ttl_level(Some(requested.rule), call.deadline).await?;
-            }
             if has_policy {
                 return self.create_with_policy(&requested, &message, call).await;
             }

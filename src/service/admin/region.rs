@@ -309,7 +309,6 @@ impl RegionService for RegionApi {
         let namespace = &request.get_ref().namespace;
         response.links.retain(|link| is_requested(namespace, &link.namespace));
         response.regions.retain(|it| peer.is_empty() || it.region == peer);
-        response.fill_deprecated();
         Ok(Response::new(response))
     }
 
@@ -479,7 +478,6 @@ impl RegionService for RegionApi {
         }
         all.unreachable.extend(unreachable);
         all.shards.sort_by_key(|row| row.shard);
-        all.shards.iter_mut().for_each(repair::fill_causes);
         Ok(Response::new(ReplyLimit::of(&request).apply(all)))
     }
 

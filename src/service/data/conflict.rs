@@ -27,7 +27,6 @@ use tombolo_core::{
     catalog::Namespace,
     element::{self, Element},
     ledger::{Cause, LedgerHead, LedgerPosition},
-    level,
 };
 use tombolo_edge::{
     access::Allowed,
@@ -159,8 +158,7 @@ impl ConflictApi {
         let (current, context) = scope.encode_versions(&key, record.as_ref(), false);
         let (current, context) = match namespace.rule {
             Rule::Json => self.values.read_field((&shard, namespace.id), &entry.key).await?,
-            Rule::Lww | Rule::Siblings => (current, context),
-            Rule::Map if scope.has_level(level::FIELD_RESTORES) => (current, context),
+            Rule::Lww | Rule::Siblings | Rule::Map => (current, context),
             // Only typed operations can settle it.
             _ => (current, Bytes::new()),
         };

@@ -164,7 +164,7 @@ impl WatchService for WatchApi {
         let message = request.into_inner();
         let namespace = shared.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
         let range = request::decode_range(&message)?;
-        let shards = request::shards_of(&shared.gateway, &range);
+        let shards = request::shards_of(&range);
         let leaves = shards.leaves(&shared.gateway.topology().splits.map());
         for shard in leaves.into_iter().filter_map(|id| shared.gateway.routing.local(id)) {
             shard.check_not_rebuilding().map_err(|error| shared.gateway.status(error))?;

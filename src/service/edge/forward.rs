@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture};
 use http_body_util::{BodyStream, StreamBody};
-use tombolo_core::{ShardId, level};
+use tombolo_core::ShardId;
 use tombolo_net::{ChannelConfig, ChannelSecurity, Channels, Ping, ping};
 use tombolo_proto::unary::{Outgoing, UntypedCodec, decode};
 use tombolo_shard::Shard;
@@ -217,9 +217,7 @@ impl Routing {
                 {
                     return Err(self.no_host(&[shard]));
                 }
-                let topology = self.topology();
-                if level::SHARED_CALLS <= topology.levels.of(topology.region)
-                    && let Some(write) = message.to_shared()
+                if let Some(write) = message.to_shared()
                     && let Some(reply) = self
                         .channels
                         .writes

@@ -9,7 +9,7 @@
 //!   node searches, so nodes whose rosters differ cannot form a loop.
 //! * A follower whose replica is moving away is the last choice. Once its group has removed it, it gets no
 //!   entries, and reads there would wait until the roster ends the move.
-//! * Until the roster is placed, this node answers for every shard. Others may run an earlier release.
+//! * Until the roster is placed, this node answers for every shard.
 //!
 //! Not here: typed questions to shards (`ask`).
 

@@ -187,12 +187,11 @@ reasons! {
          correct the sum (metadata `sum`) by adding a negative number."
     TooManyElements "TOO_MANY_ELEMENTS" FailedPrecondition Never 0
         "The write would change more elements than regions can apply atomically."
-        "Delete a large value or field with a request of its own. Below release level 3, remove its \
-         elements page by page, as `tombolo delete --prefix` does."
+        "Delete a large value or field with a request of its own."
     CrossShardBatch "CROSS_SHARD_BATCH" FailedPrecondition Never 0
-        "The keys of a commit are in several shards. That needs release level 4 in all regions, \
-         and is not possible with bounded counters or `replaces_in_place`."
-        "Finish the upgrade, give the keys one hash tag, or send one commit for each shard."
+        "The keys of a commit are in several shards. That is not possible with bounded counters or \
+         `replaces_in_place`."
+        "Give the keys one hash tag, or send one commit for each shard."
     BatchTooLarge "BATCH_TOO_LARGE" InvalidArgument Never 0
         "The batch has more operations or bytes than allowed."
         "Split the batch."
@@ -564,8 +563,8 @@ pub fn render_markdown() -> String {
          The table shows both for a write. The error of a read has no `write`, and says `safe` instead of\n\
          `same_id`. An error that ends a stream of `Multiplex` applies to its unanswered calls, which may have\n\
          been executed.\n\n\
-         If a connection has failed, the reason can be empty. An error without `retry` comes from the transport,\n\
-         a proxy, or a server before release 0.5. Unless it has one of these reasons, take it for `same_id`.\n\n\
+         If a connection has failed, the reason can be empty. An error without `retry` comes from the transport\n\
+         or a proxy. Unless it has one of these reasons, take it for `same_id`.\n\n\
          | Reason | Code | `retry` | `write` |\n\
          |---|---|---|---|\n",
     );

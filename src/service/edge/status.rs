@@ -226,9 +226,6 @@ pub fn catalog_error_status(topology: &Topology, error: CatalogError) -> Status 
             let regions = region_names(topology, &regions).join(",");
             return Reason::PolicyBusy.status(text, &[("regions", regions)]);
         }
-        CatalogError::UpgradeNeeded(regions) => {
-            return Reason::UpgradeNeeded.status(text, &[("regions", regions.join(","))]);
-        }
         CatalogError::Exists(_) => Reason::NamespaceExists,
         CatalogError::Full(_) => Reason::TooManyNamespaces,
         CatalogError::NotFound(_) => Reason::NamespaceNotFound,

@@ -2,32 +2,22 @@
 //! would have to acknowledge.
 //!
 //! One command erases a namespace in a shard, and refuses its data from then on. Each node then purges
-//! its files (`tombolo-control`). Release level 1 lacks that command. There, the records are removed like
-//! those that a repair finds absent in another region.
+//! its files (`tombolo-control`).
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use tombolo_core::{
-    Actor, Command, HybridTime, MemberState, NamespaceId, RegionId, Rule,
-    branch::Branches,
+    Command, HybridTime, MemberState, NamespaceId, Rule,
     catalog::{Namespace, NumberRange, Numbering},
-    codec::Added,
-    command::{Advance, Collect, EraseDeleted, Fold, Stage},
-    level, policy,
-    repair::RecordDiff,
+    command::EraseDeleted,
+    policy,
 };
 use tombolo_storage::{ScanRange, ShardStore, StorageError};
 use tombolo_tasks::blocking;
 
 use super::Cleaner;
-use crate::{error::ShardError, shard::Shard, shards::Shards};
-
-/// The source of these repairs. No region has this number.
-const NOWHERE: Actor = Actor { region: RegionId(u16::MAX - 2), incarnation: 1 };
-/// With the longest keys, less than the smallest limit on log entries.
-const KEY_BYTES_PER_COMMAND: usize = 1 << 20;
-const KEYS_PER_COMMAND: usize = 16_384;
+use crate::{error::ShardError, shards::Shards};
 
 impl Shards {
     /// The namespaces that this node's catalog knows to be deleted.
@@ -70,17 +60,11 @@ impl Cleaner {
     }
 
     pub(super) async fn remove_deleted_namespaces(&self) -> Result<(), ShardError> {
-        let topology = self.shard.topology();
         if !self.may_have_deleted() {
             return Ok(());
         }
-        let removed = if level::POLICIES <= topology.levels.of(topology.region) {
-            self.erase_deleted().await
-        } else {
-            self.remove_deleted_records().await
-        };
         // The next pass searches again.
-        removed.inspect_err(|_| self.dirty.lock().add_all())
+        self.erase_deleted().await.inspect_err(|_| self.dirty.lock().add_all())
     }
 
     /// Whether the search is due, which reads all namespaces of the shard.
@@ -129,21 +113,6 @@ impl Cleaner {
         }
         Ok(())
     }
-
-    async fn remove_deleted_records(&self) -> Result<(), ShardError> {
-        let (shard, deleted) = (&self.shard, self.deleted_namespaces().await?);
-        for &namespace in deleted.iter().filter(|&&id| shard.store().has_staged(id)) {
-            // A repair was interrupted by the deletion.
-            self.propose(removal(shard, namespace, Vec::new(), shard.clock().now()).into()).await?;
-        }
-        let remove = |&namespace: &NamespaceId, keys: Vec<Bytes>, time| {
-            let longest = keys.iter().map(Bytes::len).max().unwrap_or(0).max(1);
-            let chunks = keys.chunks((KEY_BYTES_PER_COMMAND / longest).clamp(1, KEYS_PER_COMMAND));
-            chunks.flat_map(|keys| removal(shard, namespace, keys.to_vec(), time)).collect()
-        };
-        let search = |&namespace: &NamespaceId| shard.store().search_records(namespace);
-        self.sweep(deleted.into_iter().collect(), search, remove).await
-    }
 }
 
 fn is_erased(recorded: &policy::Recorded) -> bool {
@@ -183,40 +152,10 @@ fn deleted_in(catalog: &ShardStore) -> Result<BTreeSet<NamespaceId>, StorageErro
     Ok(candidates)
 }
 
-/// The commands that remove records, and leave no tombstones.
-fn removal(
-    shard: &Shard,
-    namespace: NamespaceId,
-    keys: Vec<Bytes>,
-    time: HybridTime,
-) -> [Command; 4] {
-    let (frontier, members) = shard.store().frontier_and_members(namespace);
-    let (local, source) = (shard.actor(), NOWHERE);
-    let diffs = keys.iter().cloned().map(RecordDiff::absent).collect();
-    let (outdated_keys, ledger) = (Vec::new(), Vec::new());
-    [
-        Command::Stage(Stage { namespace, local, source, time, outdated_keys, diffs, ledger }),
-        // The source has seen every write, and holds none of them.
-        Command::Advance(Advance {
-            namespace,
-            rule: Rule::Siblings,
-            local,
-            source,
-            time,
-            since: frontier.clone(),
-            source_frontier: frontier.clone(),
-            branches: Branches::default(),
-            forgotten: Added(None),
-        }),
-        Command::Collect(Collect { namespace, stable: frontier, members, keys }),
-        Command::Fold(Fold { namespace, keys: u32::MAX, bytes: u32::MAX }),
-    ]
-}
-
 #[cfg(test)]
 mod tests {
     use tombolo_core::{
-        Content,
+        Actor, Content, RegionId,
         catalog::NEXT_ID_KEY,
         command::{Operation, Write},
         encode_batch, level,
@@ -230,7 +169,7 @@ mod tests {
         let operations = vec![Operation { key, content: Content::value(value), context: None }];
         let actor = Actor { region: RegionId(1), incarnation: 1 };
         let write = Write { operations, actor, ..Write::new(&Namespace::catalog()) };
-        let batch = encode_batch(level::FIRST, 1, &[Command::Write(write).to_bytes()]);
+        let batch = encode_batch(level::NEWEST, 1, &[Command::Write(write).to_bytes()]);
         let index = catalog.applied().map_or(0, |applied| applied.index) + 1;
         let position = Position { term: 1, node: 1, index };
         catalog.apply(&[ApplyEntry { position, payload: ApplyPayload::Commands(batch) }]).unwrap();

@@ -44,7 +44,7 @@ impl LateLimit {
 }
 
 fn keeps_late_writes(shard: &Shard, namespace: NamespaceId) -> bool {
-    shard.stamp(namespace).epoch != Epoch::ZERO && shard.holds(namespace) && shard.has_annexes()
+    shard.stamp(namespace).epoch != Epoch::ZERO && shard.holds(namespace)
 }
 
 /// Whether a region has taken over, and is still to publish what it had when it opened.

@@ -87,7 +87,7 @@ impl Cleaner {
         let shard = &self.shard;
         // First, so that no list lacks an entry without saying so.
         let newest = found.iter().map(|position| position.recorded_at).max();
-        let note = newest.filter(|_| shard.has_annexes() && !shard.is_sealed()).map(|time| {
+        let note = newest.filter(|_| !shard.is_sealed()).map(|time| {
             let change = AnnexChange::NotePruned(time);
             Command::ChangeAnnex(Box::new(ChangeAnnex { namespace, local: shard.actor(), change }))
         });

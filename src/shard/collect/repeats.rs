@@ -163,8 +163,8 @@ impl Cleaner {
         }
     }
 
-    /// The same for this region's additions below release level 3, which only a change can reverse. The budget
-    /// of the change log limits their number.
+    /// The same for this region's additions that were stored without a trail, which only a change can reverse. The
+    /// budget of the change log limits their number.
     fn may_meet_by_link(&self) -> impl Fn(&RequestResult) -> bool + Send + use<> {
         let (shard, own) = (&self.shard, self.shard.actor());
         let unstable = |namespace| {

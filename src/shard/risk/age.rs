@@ -6,7 +6,6 @@ use tokio::time::Instant;
 use tombolo_core::{
     Dot, HybridTime, MemberState, NamespaceId, VersionVector,
     annex::{AnnexChange, AnnexEntry, AnnexKey},
-    level,
     policy::Stage,
 };
 use tombolo_tasks::blocking;
@@ -78,7 +77,7 @@ impl Shard {
     ) -> Result<(), ShardError> {
         let (topology, actor) = (self.topology(), self.actor());
         // After its split, the catalog's shard takes no change of an annex.
-        if topology.levels.of(topology.region) < level::TRIMMED_TIMES || self.is_sealed() {
+        if self.is_sealed() {
             return Ok(());
         }
         let holders =

@@ -24,6 +24,6 @@ pub use commits::stuck_commits;
 pub use encryption::is_encrypted;
 pub use namespace::{NamespaceFacts, concerns, escalate};
 pub use placement::PlacementFacts;
-pub use rules::{Facts, differing_limits, forget_lost_leaders, is_warning, lacks_leader};
+pub use rules::{Facts, differing_limits, is_warning, lacks_leader};
 pub use split::stalled_split;
 pub use stop::risks_of_stop;

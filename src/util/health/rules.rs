@@ -37,22 +37,6 @@ pub const fn lacks_leader(shard: &v1::Shard) -> bool {
     shard.leader_node_id == 0 && !shard.starting
 }
 
-/// Sets the leader of each shard without a quorum to 0, which servers up to release 0.5 leave to the caller.
-pub fn forget_lost_leaders(shards: &mut [v1::Shard], nodes: &[v1::Node]) {
-    for shard in shards.iter_mut().filter(|it| lacks_quorum(it, nodes)) {
-        (shard.leader_node_id, shard.starting) = (0, false);
-    }
-}
-
-/// Whether half of a shard's voters are unreachable, and none of the others is ready. A replica then
-/// keeps naming its last leader, which may be its own node.
-fn lacks_quorum(shard: &v1::Shard, nodes: &[v1::Node]) -> bool {
-    let voters = nodes.iter().filter(|node| shard.voters.contains(&node.node_id));
-    let count = |state| voters.clone().filter(|node| node.state() == state).count();
-    let unreachable = count(v1::NodeState::Unreachable);
-    unreachable > 0 && 2 * unreachable >= shard.voters.len() && count(v1::NodeState::Up) == 0
-}
-
 /// A phrase for each limit in which `other` differs from `own`.
 pub fn differing_limits(other: &BTreeMap<String, u64>, own: &BTreeMap<String, u64>) -> Vec<String> {
     let phrase = |(key, own): (&String, &u64)| {

@@ -32,7 +32,7 @@ mod tests {
     use tombolo_proto::v1;
 
     use super::*;
-    use crate::{Facts, forget_lost_leaders};
+    use crate::Facts;
 
     #[test]
     fn a_split_is_stalled_after_ten_idle_minutes_and_names_what_it_waits_for() {
@@ -56,11 +56,9 @@ mod tests {
     }
 
     #[test]
-    fn a_new_shard_without_a_leader_is_a_problem_only_if_it_lacks_a_majority() {
-        for (state, problems) in [(v1::NodeState::Up, 0), (v1::NodeState::Unreachable, 1)] {
-            let mut shards = [v1::Shard { starting: true, voters: vec![1], ..Default::default() }];
-            let node = v1::Node { node_id: 1, state: state.into(), ..Default::default() };
-            forget_lost_leaders(&mut shards, &[node]);
+    fn a_shard_without_a_leader_is_no_problem_while_it_starts() {
+        for (starting, problems) in [(true, 0), (false, 1)] {
+            let shards = [v1::Shard { starting, voters: vec![1], ..Default::default() }];
             assert_eq!(Facts { shards: &shards, ..Default::default() }.problems().len(), problems);
         }
     }

@@ -20,7 +20,6 @@ use tombolo_proto::internal::v1 as pb;
 use super::{
     Purpose, Repair, RepairError, broken,
     exchange::Exchange,
-    guard::DamageGuard,
     reader::{LocalData, Selection},
     session::{Item, Session},
 };
@@ -42,8 +41,7 @@ pub(in crate::repair) struct Comparison<'a> {
     /// Whether this side's tree matched its frontier: no repair was being merged.
     pub(super) is_exact: bool,
     pub(super) source_frontier: VersionVector,
-    /// From release level 4 on.
-    pub(super) source_forgotten: Option<VersionVector>,
+    pub(super) source_forgotten: VersionVector,
     /// Only its leaves are known.
     pub(super) source_loss: Option<Loss>,
     /// The members that the source had recorded.
@@ -67,19 +65,16 @@ impl Comparison<'_> {
     }
 
     /// As the state machine will find it, unless this side forgets more meanwhile.
-    pub(super) fn recall(&self) -> Option<Recall> {
+    pub(super) fn recall(&self) -> Recall {
         let own = self.repair.shard.store().integrity(self.repair.namespace.id).forgotten;
-        let by_source = self.applied.covers_all(self.source_forgotten.as_ref()?);
-        Some(Recall {
-            by_receiver: self.source_frontier.covers_all(&own),
-            by_source,
-            is_active: false,
-        })
+        let by_source = self.applied.covers_all(&self.source_forgotten);
+        Recall { by_receiver: self.source_frontier.covers_all(&own), by_source, is_active: false }
     }
 
     pub(in crate::repair) fn frontiers(&self) -> Frontiers {
         let (local, source) = (self.applied.clone(), self.source_frontier.clone());
-        let is_recalled = self.recall().is_none_or(|it| it.by_receiver && it.by_source);
+        let recall = self.recall();
+        let is_recalled = recall.by_receiver && recall.by_source;
         Frontiers { local, source, is_exact: self.is_exact, is_recalled }
     }
 
@@ -183,7 +178,6 @@ impl Comparison<'_> {
             self.leaves.retain(|&it| !loss.has_leaf(it));
         }
         let own_loss = self.repair.shard.store().integrity(self.repair.namespace.id).loss;
-        let needs_guard = self.repair.is_optional && self.source_forgotten.is_none();
         let mut session = Session {
             repair: self.repair,
             purpose,
@@ -192,12 +186,11 @@ impl Comparison<'_> {
             bytes: 0,
             flushed_at: Instant::now(),
             scale: 1,
-            guard: needs_guard.then(|| DamageGuard::new(self.frontiers())),
             progress: RepairProgress::new(self.leaves.len()),
             late: LateReceiver::new(&self.repair.shard, &self.repair.namespace).await?,
         };
         let basis = (cause == MissingCause::Superseded).then(|| Basis {
-            recall: Added(self.recall()),
+            recall: Added(Some(self.recall())),
             rule: self.repair.namespace.rule,
             applied: self.applied.clone(),
             source_frontier: self.source_frontier.clone(),

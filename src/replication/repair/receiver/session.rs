@@ -14,7 +14,6 @@ use tombolo_core::{
 use super::{
     Purpose, Repair, RepairError, broken,
     comparison::{Comparison, decode_diff},
-    guard::DamageGuard,
 };
 use crate::{
     config::{
@@ -62,7 +61,6 @@ pub(super) struct Session<'a> {
     pub(super) scale: usize,
     pub(super) progress: RepairProgress,
     pub(super) late: LateReceiver<'a>,
-    pub(super) guard: Option<DamageGuard>,
 }
 
 impl Session<'_> {
@@ -157,9 +155,6 @@ impl Session<'_> {
         let bytes = page.bytes;
         let outcome = match self.cause {
             MissingCause::Superseded | MissingCause::Recalled(_) => {
-                if let Some(guard) = &mut self.guard {
-                    guard.check(self.repair, &page.diffs).await?;
-                }
                 self.late.take_diffs(&page.diffs).await?;
                 self.repair.admit(comparison.stamp)?;
                 self.repair.stage(comparison.local, page).await?
@@ -174,9 +169,10 @@ impl Session<'_> {
                     source_frontier: comparison.source_frontier.clone(),
                     diffs: page.diffs,
                 };
-                match comparison.source_forgotten.is_some() && self.purpose != Purpose::Seed {
-                    true => shard.regain(merge, started_at + MERGE_TIMEOUT).await?,
-                    false => shard.merge(merge, started_at + MERGE_TIMEOUT).await?,
+                if self.purpose == Purpose::Seed {
+                    shard.merge(merge, started_at + MERGE_TIMEOUT).await?
+                } else {
+                    shard.regain(merge, started_at + MERGE_TIMEOUT).await?
                 }
             }
         };
@@ -212,7 +208,7 @@ impl Session<'_> {
             since: comparison.applied.clone(),
             source_frontier: comparison.source_frontier.clone(),
             branches: comparison.source_branches.clone(),
-            forgotten: Added(comparison.source_forgotten.clone()),
+            forgotten: Added(Some(comparison.source_forgotten.clone())),
         };
         match shard.advance(advance, Instant::now() + MERGE_TIMEOUT).await? {
             AdvanceOutcome::Done(_) => shard.expect_duplicates(),
@@ -230,8 +226,7 @@ impl Session<'_> {
             // This side has kept values that the source has lost.
             Err(_)
                 if !comparison.applied.is_empty()
-                    && (comparison.source_loss.is_some()
-                        || comparison.recall().is_some_and(|it| it.by_source)) =>
+                    && (comparison.source_loss.is_some() || comparison.recall().by_source) =>
             {
                 Ok(false)
             }

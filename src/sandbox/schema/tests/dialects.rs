@@ -106,7 +106,10 @@ fn white_space_counts_only_in_strings() {
 
 #[test]
 fn schemas_that_level_2_lacks_are_recognized() {
-    let suits = |schema: &Value| Schema::suits_level_2(schema.to_string().as_bytes()).unwrap();
+    let suits = |schema: &Value| {
+        let text = schema.to_string();
+        on_large_stack(|| level2::targets(text.as_bytes(), schema).is_some()).unwrap()
+    };
     assert!(suits(
         &json!({"$id": "a:b", "items": {"$ref": "#"}, "pattern": "^a+$", "format": "uri"})
     ));

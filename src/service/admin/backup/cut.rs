@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::{Instant, sleep};
-use tombolo_core::{NamespaceId, ShardId, level};
+use tombolo_core::{NamespaceId, ShardId};
 use tombolo_edge::{
     ask::Question,
     gateway::{Gateway, halfway_to},
@@ -84,15 +84,10 @@ impl Round for PinShard {
     }
 }
 
-/// Has no pins below the level of commits over several shards.
 pub(super) async fn pin_region(
     snapshots: &BackupSnapshots,
     deadline: Instant,
 ) -> Result<pb::PinRegionResponse, Status> {
-    let gateway: &Gateway = snapshots.as_ref();
-    if gateway.topology().written_level() < level::COMMITS {
-        return Ok(pb::PinRegionResponse::default());
-    }
     let (id, end, mut last_retry) =
         (rand::random(), halfway_to(deadline), Instant::now() + RETRY_MAX);
     loop {

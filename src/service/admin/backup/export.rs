@@ -108,17 +108,15 @@ impl Export {
             if let Some(policy) = policy.as_mut().filter(|_| existing.is_some()) {
                 use_listed_attachments(policy, listed);
             }
-            let uses_policies = policies.is_in_use || policy.is_some();
-            self.check_caller(uses_policies)?;
+            self.check_caller(policies.is_in_use || policy.is_some())?;
             // Not the level at which this region writes: another one may have reached that first.
-            let own = level::exported(shard.topology().levels.of(shard.topology().region));
-            let needed = if uses_policies { own.max(level::POLICIES) } else { own };
+            let needed = shard.topology().levels.of(shard.topology().region);
             let head = pb::NamespaceCut {
                 namespace_id: id.0,
                 name: namespace.name.clone(),
                 rule: u32::from(namespace.rule.to_byte()),
                 policy: policy.map(|it| describe(shard.topology(), &it, is_held)),
-                level: if level::FIRST < needed { level::of_region(needed) } else { 0 },
+                level: level::of_region(needed),
                 ..Default::default()
             };
             let sent = match snapshot {

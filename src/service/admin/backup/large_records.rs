@@ -1,7 +1,6 @@
 //! Imports the records and messages of a backup that do not fit into a log entry.
 //!
-//! Concurrent values can make a record that large. Below release level 3 it cannot be staged, so its
-//! values are merged into the shard one by one.
+//! Concurrent values can make a record that large. Its values are merged into the shard one by one.
 
 use std::mem::{replace, take};
 

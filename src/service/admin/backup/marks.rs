@@ -1,11 +1,10 @@
-//! The marks of reviewed conflicts in a backup. They follow the ledger, from release level 3 on.
+//! The marks of reviewed conflicts in a backup. They follow the ledger.
 
 use bytes::Bytes;
 use tombolo_core::{
     HybridTime, NamespaceId,
     codec::{Codec, Reader, Writer},
     ledger::Mark,
-    level,
 };
 use tombolo_edge::gateway::Gateway;
 use tombolo_proto::v1::{self as pb, export_shard_response::Body};
@@ -23,7 +22,7 @@ pub(super) fn export(
     send: &mut impl FnMut(Body) -> bool,
 ) -> Result<bool, Status> {
     let size = shard.store().ledger_sizes().remove(&namespace).unwrap_or_default();
-    if size.marks_digest == 0 || !has_level(shard) {
+    if size.marks_digest == 0 {
         return Ok(true);
     }
     let mut marks = Vec::new();
@@ -44,14 +43,10 @@ pub(super) async fn import(
     namespace: NamespaceId,
     marks: Vec<Bytes>,
 ) -> Result<(), Status> {
-    if marks.is_empty() || !has_level(shard) {
+    if marks.is_empty() {
         return Ok(());
     }
     let marks = super::decode(marks, |bytes| Codec::decode(&mut Reader::new("mark", bytes)))?;
     let merged = shard.merge_marks(namespace, marks.into_iter().collect()).await;
     merged.map(drop).map_err(|error| gateway.status(error))
-}
-
-fn has_level(shard: &Shard) -> bool {
-    level::SHARED_MARKS <= shard.topology().levels.of(shard.topology().region)
 }

@@ -7,7 +7,6 @@ use tombolo_control::Control;
 use tombolo_core::{
     NodeId, ShardId,
     allocator::{Blocker, Survey, plan},
-    level::PLACEMENT,
     roster::{Hosts, Roster},
 };
 use tombolo_proto::v1 as pb;
@@ -60,7 +59,7 @@ impl View<'_> {
     fn is_current(&self) -> bool {
         let mut groups = self.survey.shards.values().flatten();
         self.roster.nodes.contains_key(&self.control.shards.topology().node)
-            && (self.roster.is_placed() || self.roster.level < PLACEMENT)
+            && self.roster.is_placed()
             && groups.all(|group| group.roster_version <= self.roster.version)
     }
 

@@ -35,7 +35,6 @@ pub(super) async fn decide(
         .map_err(|text| Reason::RequestInvalid.status(text, &[]))?;
     let unready = splits.unready_regions(deadline).await;
     check_members(shards, &unready.not_active)?;
-    check_levels(shards, unready.below_level)?;
     check_policies(shards)?;
     let full = nodes_without_room(nodes.gateway().control());
     if !full.is_empty() {
@@ -119,19 +118,6 @@ fn check_members(shards: &Shards, not_active: &[(RegionId, MemberState)]) -> Res
     let state = format!("{state:?}").to_lowercase();
     let text = format!("the shards cannot split, because region {name} is {state}; {remedy}");
     Err(reason.status(text, &[("region", name)]))
-}
-
-fn check_levels(shards: &Shards, below: Vec<RegionId>) -> Result<(), Status> {
-    let names = Vec::from_iter(below.into_iter().map(|id| shards.topology().region_name(id)));
-    if names.is_empty() {
-        return Ok(());
-    }
-    let text = format!(
-        "a split needs release level 3, which {} did not report; upgrade the nodes there and run \
-         `tombolo ctl upgrade finish`, or fence a region that is lost",
-        list("region", &names)
-    );
-    Err(Reason::UpgradeNeeded.status(text, &[("regions", names.join(","))]))
 }
 
 fn check_policies(shards: &Shards) -> Result<(), Status> {

@@ -6,9 +6,8 @@
 use tokio::time::Instant;
 use tombolo_control::{CatalogError, PolicyChange, PolicyOutcome, policy_etag};
 use tombolo_core::{
-    NamespaceId, Rule,
+    NamespaceId,
     catalog::Namespace,
-    level,
     policy::{Author, Consent, NamespacePolicy, Settings, Wanted},
 };
 use tombolo_edge::{
@@ -64,43 +63,7 @@ fn policy_change(
     Ok(PolicyChange { name, etag, author, validate_only, attachments: Vec::new() })
 }
 
-pub(super) fn has_ttl(policy: Option<&pb::NamespacePolicy>) -> bool {
-    policy.is_some_and(|it| it.default_ttl.is_some() || it.max_ttl.is_some())
-}
-
 impl NamespaceApi {
-    /// Must precede forwarding, because an earlier release would ignore these settings.
-    pub(super) async fn check_levels(
-        &self,
-        requested: Option<&pb::Namespace>,
-        deadline: Instant,
-    ) -> Result<(), Status> {
-        let Some(policy) = requested.and_then(|it| it.policy.as_ref()) else { return Ok(()) };
-        if policy.require_encryption() {
-            self.gateway.require_level(level::ENCRYPTION, "`require_encryption`", deadline).await?;
-        }
-        if policy.indexes.as_ref().is_some_and(|indexes| !indexes.by_name.is_empty()) {
-            self.gateway.require_level(level::INDEXES, "an index", deadline).await?;
-        }
-        if policy.replication.and_then(|it| it.max_lag).is_some_and(|lag| lag != Default::default())
-        {
-            self.gateway.require_level(level::MAX_LAG, "`replication.max_lag`", deadline).await?;
-        }
-        Ok(())
-    }
-
-    /// Checks that all regions can obey a policy's time to live under this rule.
-    pub(super) async fn check_ttl_level(
-        &self,
-        rule: Option<Rule>,
-        deadline: Instant,
-    ) -> Result<(), Status> {
-        if rule != Some(Rule::Json) {
-            return Ok(());
-        }
-        self.gateway.require_level(level::TYPED_TTL, "a document's time to live", deadline).await
-    }
-
     /// Refuses a `max_ttl` that stored values may outlive. A holder that does not answer may have such values.
     async fn check_max_ttl(
         &self,
@@ -137,7 +100,6 @@ impl NamespaceApi {
         let requested = &message.namespace.clone().unwrap_or_default();
         let is_dry = message.validate_only;
         let change = &policy_change((&requested.name, &requested.etag), author, is_dry)?;
-        self.check_levels(Some(requested), call.deadline).await?;
         // A dry run shows what needs a confirmation.
         let consent = Consent {
             erase: message.erase || is_dry,
@@ -153,9 +115,6 @@ impl NamespaceApi {
             let (new, paths) = (requested.policy.as_ref(), policy::paths(mask));
             self.gateway.refresh_catalog(call.deadline).await?;
             let namespace = self.gateway.shards().catalog().current().named(&change.name).cloned();
-            if has_ttl(new) {
-                self.check_ttl_level(namespace.as_ref().map(|it| it.rule), call.deadline).await?;
-            }
             // `update_policy` reports a missing namespace and an invalid request.
             if let Some(namespace) = &namespace
                 && let present = topology.policies.in_force(namespace)

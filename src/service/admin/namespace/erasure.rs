@@ -22,8 +22,8 @@ impl NamespaceApi {
         if let Some(number) = number {
             self.gateway.refresh_catalog(call.deadline).await?;
             let text = format!(
-                "there is no proof of erasure for namespace #{number}: the cluster has them for its last \
-                 deletions at release level 3"
+                "there is no proof of erasure for namespace #{number}: the cluster has them only for its \
+                 last deletions"
             );
             error = Reason::NamespaceNotFound.status(text, &[]);
         } else if Reason::of(&error) != Some(Reason::NamespaceNotFound) {

@@ -27,7 +27,6 @@ use tonic::{Request, Response, Status, codec::CompressionEncoding};
 use super::{
     Overview, OverviewApi, Parts, Purpose,
     assemble::Source,
-    gather::lacks_service,
     history::History,
     refresh::{Refresh, Run},
     summary::Summary,
@@ -330,9 +329,7 @@ impl Overview {
 }
 
 fn failed_contact(address: &str, status: &Status) -> Contact {
-    if lacks_service(status) {
-        Contact::Refused("it runs an earlier release, which makes no reports".to_owned())
-    } else if tombolo_net::is_transport_error(status) {
+    if tombolo_net::is_transport_error(status) {
         // Only the errors of the connection have a cause.
         Contact::Silent(format!("{address}: {}", status.message()))
     } else {

@@ -177,7 +177,7 @@ impl Overview {
 
 /// Merges the links with the same peer, shard and phase. The result has the same problems and region
 /// states, and its size does not depend on the number of namespaces.
-pub(super) fn merge_namespaces(mut response: pb::ListLinksResponse) -> pb::ListLinksResponse {
+fn merge_namespaces(mut response: pb::ListLinksResponse) -> pb::ListLinksResponse {
     let mut merged = BTreeMap::new();
     for link in std::mem::take(&mut response.links) {
         let pb::Link { peer_region, shard, phase, .. } = link;

@@ -5,17 +5,15 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use prost::Message as _;
 use tokio::time::Instant;
 use tombolo_core::NodeId;
-use tombolo_edge::{
-    access::Caller, every_node::call_nodes, forward::RESPONSE_BYTES_MAX, reason::Reason,
-};
+use tombolo_edge::{every_node::call_nodes, forward::RESPONSE_BYTES_MAX};
 use tombolo_proto::{
     internal::v1::{self as internal, node_summary_service_client::NodeSummaryServiceClient},
     v1 as pb,
 };
 use tombolo_shard::catalog::Node;
-use tonic::{Code, Status};
+use tonic::Status;
 
-use super::{Overview, Purpose, figures::merge_namespaces, refresh::Run};
+use super::{Overview, Purpose, refresh::Run};
 use crate::region::link::merge_links;
 
 /// Callers within this time share the figures.
@@ -31,7 +29,7 @@ pub(super) struct Gathered {
     /// All shards, as this node sees them. Those without a quorum have no leader.
     pub(super) replicas: Vec<pb::Shard>,
     pub(super) placement: pb::GetPlacementResponse,
-    /// Merged by [`merge_namespaces`].
+    /// Merged by `merge_namespaces`.
     pub(super) links: pb::ListLinksResponse,
     /// Of the nodes that have given any.
     pub(super) figures: BTreeMap<NodeId, internal::NodeFigures>,
@@ -108,11 +106,7 @@ impl Overview {
                 .max_decoding_message_size(RESPONSE_BYTES_MAX);
         let is_for_sample = purpose == Purpose::Sample;
         let request = internal::SummarizeNodeRequest { identity, include_history, is_for_sample };
-        let response = match client.summarize_node(request).await {
-            Ok(response) => response.into_inner(),
-            Err(status) if lacks_service(&status) => return self.ask_older_node(node).await,
-            Err(status) => return Err(status),
-        };
+        let response = client.summarize_node(request).await?.into_inner();
         if include_history {
             self.past.lock().fill_from(&response);
             self.remember(response.last_reports, sent_at.elapsed());
@@ -123,25 +117,9 @@ impl Overview {
             figures: response.figures,
         })
     }
-
-    /// Gets the state and the links of a node of an earlier release from its public services.
-    async fn ask_older_node(&self, node: &Node) -> Result<Answer, Status> {
-        // No client is behind a sample, so the node asks with the rights of the cluster itself.
-        let (gateway, caller) = (&self.gateway, &Caller::other_region());
-        let (cluster, links) = tokio::try_join!(
-            gateway.routing.call_node(node, caller, pb::GetClusterRequest {}),
-            gateway.routing.call_node(node, caller, pb::ListLinksRequest::default()),
-        )?;
-        Ok(Answer { cluster, links: merge_namespaces(links), figures: None })
-    }
 }
 
 fn links_in(figures: Option<&internal::NodeFigures>) -> pb::ListLinksResponse {
     let links = figures.and_then(|it| pb::ListLinksResponse::decode(it.links.clone()).ok());
     links.unwrap_or_default()
-}
-
-/// Whether a status is the response of an internal port to a service that its release does not have.
-pub(super) fn lacks_service(status: &Status) -> bool {
-    status.code() == Code::Unimplemented || Reason::of(status) == Some(Reason::WrongPort)
 }

@@ -6,9 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use tombolo_control::CatalogError;
-use tombolo_core::{
-    MemberState, NamespaceId, RegionId, level::CATALOG_MOVES, members::DecisionError,
-};
+use tombolo_core::{MemberState, NamespaceId, RegionId, members::DecisionError};
 use tombolo_edge::{
     gateway::CallOptions,
     reason::Reason,
@@ -49,10 +47,6 @@ impl RegionApi {
             witnesses = topology.peers().iter().map(|it| it.id).filter(|&it| it != lost).collect();
         }
         self.require_links(&witnesses, call).await?;
-        if topology.regions_below(CATALOG_MOVES).into_iter().any(|it| Some(it) != lost) {
-            let what = "moving the catalog without a change of `catalog.home`";
-            self.gateway.require_level(CATALOG_MOVES, what, call.deadline).await?;
-        }
         let fenced = match lost {
             Some(lost) => {
                 let name = topology.region_name(lost);

@@ -10,7 +10,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 use tombolo_core::{
     Actor, HybridTime, NamespaceId, ShardId, access::Verb, command::RequestResult,
-    element::user_key, level, policy::Stage,
+    element::user_key, policy::Stage,
 };
 use tombolo_edge::{
     ask::{Question, ask_all_shards, decode, encode},
@@ -49,7 +49,7 @@ impl RegionApi {
         let namespace = self.gateway.shards().catalog().current().named(name).map(|it| it.id.0);
         let mut all = pb::ListIncompleteCommitsResponse::default();
         // The system's namespaces have no such commits, and those of a deleted one do not matter.
-        if !self.has_commits() || (namespace.is_none() && !name.is_empty()) {
+        if namespace.is_none() && !name.is_empty() {
             return Ok(all);
         }
         let question = ListIncomplete { namespace, origin, limit: *limit, actors: None };
@@ -85,19 +85,10 @@ impl RegionApi {
         for &id in &message.request_ids {
             requests.extend(decode_request_id(Some(id))?.map(|id| (namespace.id, id)));
         }
-        let mut response = pb::DismissIncompleteCommitsResponse::default();
-        if self.has_commits() {
-            let question = ConfirmParts::new(&requests);
-            let failed = ask_all_shards(&*self.gateway, &question, call.deadline).await.failed;
-            response.unreachable = failed.into_keys().map(|id| format!("shard {id}")).collect();
-        }
-        Ok(response)
-    }
-
-    /// Below that level, a node may not know the questions.
-    fn has_commits(&self) -> bool {
-        let topology = self.gateway.topology();
-        level::COMMITS <= topology.levels.of(topology.region)
+        let question = ConfirmParts::new(&requests);
+        let failed = ask_all_shards(&*self.gateway, &question, call.deadline).await.failed;
+        let unreachable = failed.into_keys().map(|id| format!("shard {id}")).collect();
+        Ok(pb::DismissIncompleteCommitsResponse { unreachable })
     }
 }
 
@@ -149,7 +140,7 @@ pub struct ListIncomplete {
     origin: Option<u32>,
     #[prost(uint32, tag = "3")]
     limit: u32,
-    /// An encoded set of the only actors whose commits are wanted. Nodes of 0.5 ignore it.
+    /// An encoded set of the only actors whose commits are wanted.
     #[prost(bytes = "bytes", optional, tag = "4")]
     actors: Option<Bytes>,
 }

@@ -66,7 +66,6 @@ impl RegionApi {
             links: links.into_iter().map(|(_, link)| link).collect(),
             unreachable: Vec::new(),
             regions: self.seen_regions(),
-            clocks: Vec::new(),
         }
     }
 

@@ -270,15 +270,3 @@ fn encode_cause(cause: DifferenceCause) -> i32 {
         DifferenceCause::Damage => pb::DifferenceCause::Damage,
     })
 }
-
-/// Adds the causes that a leader of an earlier release leaves out.
-pub(super) fn fill_causes(row: &mut pb::ShardDifferences) {
-    if row.cause == 0 && !row.keys.is_empty() {
-        row.cause = encode_cause(if row.same_point {
-            DifferenceCause::Damage
-        } else {
-            DifferenceCause::Undecided
-        });
-        row.keys.iter_mut().for_each(|key| key.cause = row.cause);
-    }
-}

@@ -193,7 +193,7 @@ impl Listing {
             };
             shard.check_still_held(self.namespace.id)?;
             steps += 1;
-            // As in release 0.3, the dropped writes of a shard come first on a page.
+            // The dropped writes of a shard come first on a page.
             self.writes.sort_by_key(|it| it.conflict_id.is_empty());
             let missing = source.gaps.writes().saturating_sub(at.found);
             let start_of = |place| Position { part: Some(place), from: Bytes::new(), ..at };

@@ -25,8 +25,6 @@ impl ConflictApi {
             }
         };
         namespace.check_key(Verb::Write, &element::user_key(namespace.rule, &entry.key))?;
-        // Before forwarding, because a leader of an earlier version lacks the RPC.
-        self.values.check_review_level()?;
         let position = entry.position(namespace.id);
         let outcome = (!message.reopen).then_some(ReviewOutcome::Kept);
         let local = || async {

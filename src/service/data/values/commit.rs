@@ -58,7 +58,7 @@ impl Values {
         if policy.as_ref().is_some_and(|it| it.check_commit(write).is_err()) {
             self.may_refuse(shard, write, deadline).await?;
         }
-        let write = &limit_deletions(write, true);
+        let write = &limit_deletions(write);
         let id = write.request.unwrap_or_else(|| RequestId { client: rand::random(), number: 0 });
         let sender = &Sender::new(self, Some(session), deadline);
         let begin = move || async move {

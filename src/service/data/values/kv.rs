@@ -17,7 +17,6 @@ use tombolo_core::{
     catalog::Namespace,
     command::{FailedCheck, Write, WriteResult},
     key::{BATCH_OPERATIONS_MAX, CHECKS_MAX, RANGES_MAX, check_key},
-    level,
     lock::LockWrite,
     stamp::Purpose,
     token::SessionToken,
@@ -35,15 +34,15 @@ use tombolo_edge::{
     status::{batch_too_large, key_error_status, quoted, with_token},
 };
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Coverage, Revision, Shard, WriteOutcome, catalog::Topology};
+use tombolo_shard::{Coverage, Revision, Shard, WriteOutcome};
 use tonic::Status;
 
 use super::{
     Scope, Values,
     lock::LockCommit,
     seen::deletions_of_seen,
-    span::Span,
-    stamp::purpose_of,
+    span::{Span, span_of},
+    stamp::{purpose_of, stamp_of},
     typed::{MUTATIONS_MAX, encode_mutate_response, refusal_status},
     write::WriteKind,
 };
@@ -208,10 +207,9 @@ impl Values {
             prepared.kind = WriteKind::InPlace;
             client = prepared.write.request.take().map_or(0, |id| id.client);
         }
-        prepared.write.stamp = self.stamp(&prepared.namespace, purpose, client);
+        prepared.write.stamp = stamp_of(&prepared.namespace, purpose, client);
         self.name_client(&mut prepared.write, message.client_number);
-        prepared.span =
-            self.span_of(&prepared.write, &prepared.shard, is_in_place, call.deadline).await?;
+        prepared.span = span_of(&prepared.write, &prepared.shard, is_in_place)?;
         if let Some(lock) = LockWrite::of(&prepared.write)
             && session_token.is_empty()
             && *ack_regions == 0
@@ -275,9 +273,7 @@ impl Values {
     {
         let (key, verbs) = match keys {
             Keys::One(key) => (key, &[Verb::Write][..]),
-            Keys::Commit(commit) => {
-                (first_key(commit, self.gateway.topology()).unwrap_or_default(), KEYS)
-            }
+            Keys::Commit(commit) => (first_key(commit).unwrap_or_default(), KEYS),
         };
         let attempt = move |id: ShardId, shard: Option<Shard>| async move {
             if let Keys::One(key) = keys {
@@ -285,7 +281,7 @@ impl Values {
             }
             let namespace = self.gateway.namespace(namespace, verbs, call).await?;
             if let Keys::Commit(commit) = keys {
-                call.caller.count_batch(operation_count(commit, self.gateway.topology())?);
+                call.caller.count_batch(operation_count(commit)?);
             }
             let Some(shard) = shard else {
                 // The host checks the grants again, but it may not have access control yet.
@@ -316,7 +312,7 @@ impl Values {
         tombolo_trace::set_target(&namespace.name, Some(shard.id().0));
         self.gateway.check_holders((&shard, namespace.id), "ack_regions", ack_regions)?;
         write.request = decode_request_id(request_id)?;
-        write.stamp = self.stamp(&namespace, Purpose::Request, 0);
+        write.stamp = stamp_of(&namespace, Purpose::Request, 0);
         super::large::extend(&mut write, &shard);
         let session = self.gateway.session(session_token)?;
         Ok(PreparedWrite {
@@ -639,18 +635,14 @@ fn contexts_of(commit: &pb::CommitRequest) -> impl Iterator<Item = (&Bytes, &Byt
 }
 
 /// The key by which a commit is routed. Of several shards, only one with a written key is sure to
-/// have the request's result. Earlier releases begin with the checks.
-fn first_key<'a>(commit: &'a pb::CommitRequest, topology: &Topology) -> Option<&'a [u8]> {
-    let checked = commit.checks.first().map(|check| &check.key[..]);
+/// have the request's result.
+fn first_key(commit: &pb::CommitRequest) -> Option<&[u8]> {
     let written = commit.writes.first().map(|write| &write.key[..]);
-    match (checked, written) {
-        (Some(a), Some(b)) if a != b && topology.written_level() < level::COMMITS => checked,
-        _ => written.or(checked),
-    }
+    written.or_else(|| commit.checks.first().map(|check| &check.key[..]))
 }
 
 /// The number of a commit's checks and writes, if it is within the limits.
-fn operation_count(commit: &pb::CommitRequest, topology: &Topology) -> Result<usize, Status> {
+fn operation_count(commit: &pb::CommitRequest) -> Result<usize, Status> {
     let (checks, writes) = (commit.checks.len(), commit.writes.len());
     // Every replica counts these keys while it applies the commit.
     let (ranges, counted) =
@@ -667,10 +659,6 @@ fn operation_count(commit: &pb::CommitRequest, topology: &Topology) -> Result<us
     }
     match checks + writes {
         0 => Err(Reason::RequestInvalid.status("the commit is empty", &[])),
-        count @ 1..=BATCH_OPERATIONS_MAX => Ok(count),
-        count if topology.levels.of(topology.region) < level::RANGE_CHECKS => {
-            Err(batch_too_large("checks and writes", count))
-        }
         _ if BATCH_OPERATIONS_MAX < writes => Err(batch_too_large("writes", writes)),
         _ if CHECKS_MAX < checks => {
             let text = format!("the request has {checks} checks; the limit is {CHECKS_MAX}");

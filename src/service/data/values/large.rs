@@ -1,5 +1,5 @@
 //! Chooses the limits of a write, so that values which have grown beyond the normal ones can be loaded,
-//! replaced and deleted. Below release level 3, the normal ones apply.
+//! replaced and deleted.
 //!
 //! Not here: the limits ([`Extent`]).
 
@@ -8,7 +8,6 @@ use tombolo_core::{
     Rule,
     command::{Extent, Write},
     document::{Document, Edit, OVERSIZED_FACTOR},
-    level,
     typed::{Action, Mutation},
 };
 use tombolo_proto::v1 as pb;
@@ -26,7 +25,7 @@ impl Scope<'_> {
     /// The extent of a request with the field `oversized`. [`extend`] may raise its size.
     pub(super) fn decode_extent(&self, rule: Rule, is_oversized: bool) -> Extent {
         match rule {
-            _ if !is_oversized || !self.has_level(level::LARGE_VALUES) => Extent::Normal,
+            _ if !is_oversized => Extent::Normal,
             Rule::Json => Extent::Oversized(0),
             Rule::Siblings => Extent::Oversized(
                 LARGEST_SIBLINGS * (self.value_bytes_max + SIBLING_OVERHEAD_BYTES),
@@ -75,7 +74,7 @@ pub(super) fn extend(write: &mut Write, shard: &Shard) {
     let bytes = || shard.group().command_bytes_max() / 4 * 3;
     if let Extent::Oversized(max) = &mut write.extent {
         *max = bytes().max(*max);
-    } else if removes && level::LARGE_VALUES <= shard.topology().written_level() {
+    } else if removes {
         write.extent = Extent::Large(bytes());
     }
 }

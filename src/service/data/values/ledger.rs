@@ -12,7 +12,6 @@ use tombolo_core::{
     access::Verb,
     element,
     ledger::{LedgerEntry, LedgerHead, LedgerId, LedgerPosition, Review, ReviewOutcome},
-    level,
 };
 use tombolo_edge::{
     access::Allowed,
@@ -158,7 +157,6 @@ impl Values {
         outcome: Option<ReviewOutcome>,
         deadline: Instant,
     ) -> Result<LedgerHead, Status> {
-        self.check_review_level()?;
         let marked = shard.review_conflict(namespace, position, outcome, deadline).await;
         marked.map_err(|error| self.gateway.status(error))?;
         let head = self.ledger_head(shard, namespace, position).await?;
@@ -179,19 +177,6 @@ impl Values {
     ) -> Result<Option<LedgerHead>, Status> {
         let head = shard.read(move |store| store.ledger_head(namespace, position)).await;
         head.map_err(|error| self.gateway.status(error))
-    }
-
-    /// Fails unless all nodes of this region understand marks.
-    pub(crate) fn check_review_level(&self) -> Result<(), Status> {
-        let topology = self.gateway.topology();
-        if level::REVIEWS <= topology.levels.of(topology.region) {
-            return Ok(());
-        }
-        let (region, needed) = (topology.local_name(), level::of_region(level::REVIEWS));
-        let text = format!(
-            "reviews need release level {needed}: run `tombolo ctl upgrade finish` in region `{region}`"
-        );
-        Err(Reason::UpgradeNeeded.status(text, &[("regions", region)]))
     }
 }
 

@@ -99,7 +99,7 @@ impl LockCommit<'_> {
         Err(Reason::RequestInvalid.status(text, &[("namespace", name.clone())]))
     }
 
-    /// Whether an acquisition has met an earlier attempt: in a home of release 0.3, or after a stall.
+    /// Whether an acquisition has met an earlier attempt, as after a stall.
     fn is_refused_by_own_value(&self, response: &pb::CommitResponse) -> bool {
         let first = response.failed_checks.first().and_then(|it| it.versions.first());
         let kind = first.and_then(|it| it.value.as_ref()?.kind.as_ref());
@@ -228,7 +228,6 @@ impl LockCommit<'_> {
             );
             return Err(Reason::RequestInvalid.status(text, &[("namespace", name.clone())]));
         }
-        self.gateway().require_level(level::LOCK_COUNTERS, "a global lock", call.deadline).await?;
         needed()
     }
 
@@ -294,7 +293,6 @@ impl LockCommit<'_> {
             && (lock.is_global() || !call.is_from_region)
             && let [pb::WriteResult { dot: Some(dot), hybrid_time, .. }] = &mut response.results[..]
             && dot.region != 0
-            && (lock.is_global() || self.has_counter(dot.incarnation).await?)
         {
             *dot = encode_dot(self.fencing_number(HybridTime::from_bits(*hybrid_time)).await?);
             let record = self.record().await?;
@@ -303,22 +301,6 @@ impl LockCommit<'_> {
             }
         }
         Ok(response)
-    }
-
-    /// False below release level 3: the next leader may run release 0.3, whose numbers are the dots.
-    async fn has_counter(&self, incarnation: u32) -> Result<bool, Status> {
-        let (gateway, deadline) = (self.gateway(), self.call.deadline);
-        let is_upgraded = || level::LOCK_COUNTERS <= gateway.shards().roster().level;
-        if !is_upgraded() {
-            gateway.shards().await_own_level(deadline).await;
-            gateway.refresh_catalog(deadline).await?;
-        }
-        if !is_upgraded() && fencing::INCARNATION_MAX < incarnation {
-            gateway
-                .require_level(level::LOCK_COUNTERS, "a lock in a restored cluster", deadline)
-                .await?;
-        }
-        Ok(is_upgraded())
     }
 
     /// The next fencing number, as the dot from which the client computes it.

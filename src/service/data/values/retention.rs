@@ -12,7 +12,6 @@ use tombolo_core::{
     HybridTime, Rule,
     catalog::Namespace,
     command::Write,
-    level,
     policy::{Recorded, Retention},
     retention::{Growth, TtlViolation},
     typed::{Action, can_expire},
@@ -39,14 +38,8 @@ pub(super) struct WholeCommit {
 }
 
 /// Whether a write under this policy must pass [`Values::retain`].
-pub(super) fn needs_retention(policy: Option<&Recorded>, write: &Write) -> bool {
-    let has_limits =
-        |recorded: &Recorded| recorded.version().settings.retention != Retention::default();
-    has_expiring_elements(write) || policy.is_some_and(has_limits)
-}
-
-fn has_expiring_elements(write: &Write) -> bool {
-    write.mutations.iter().any(|mutation| mutation.expire.is_some())
+pub(super) fn needs_retention(policy: Option<&Recorded>) -> bool {
+    policy.is_some_and(|recorded| recorded.version().settings.retention != Retention::default())
 }
 
 impl Values {
@@ -63,16 +56,7 @@ impl Values {
         whole: WholeCommit,
         deadline: Instant,
     ) -> Result<Option<Box<Write>>, Status> {
-        if write.mutations.iter().any(|it| it.action == Action::Touch) {
-            self.gateway.require_level(level::TYPED_TTL, "touching a counter", deadline).await?;
-        }
-        // Release level 1 has no expiring elements. A policy keeps a namespace from such regions, also
-        // future ones, and from programs that would restore its backups at that level. So does level 3.
         let Some(recorded) = policy.filter(|it| it.version().number > 0) else {
-            if has_expiring_elements(write) {
-                let what = "without a policy, a typed value's time to live";
-                self.gateway.require_level(level::TYPED_TTL, what, deadline).await?;
-            }
             return Ok(None);
         };
         let retention = recorded.version().settings.retention;

@@ -18,7 +18,6 @@ use tokio::{sync::Semaphore, time::Instant};
 use tombolo_core::{
     Content, NamespaceId,
     command::Write,
-    level,
     policy::{AttachmentId, Recorded},
 };
 use tombolo_edge::{reason::Reason, status::quoted};
@@ -188,7 +187,7 @@ impl Values {
         }
     }
 
-    /// Checks that all nodes of the cluster can enforce a new schema. Returns the warnings about it.
+    /// Checks a new schema. Returns the warnings about it.
     ///
     /// Cancellation safe: it only fills the cache.
     pub async fn admit_schema(
@@ -197,14 +196,6 @@ impl Values {
         deadline: Instant,
     ) -> Result<Vec<String>, Status> {
         let schema = self.compile_schema(text, deadline).await?;
-        if !self.gateway.topology().regions_below(level::WIDE_SCHEMAS).is_empty() {
-            let text = text.clone();
-            let suits = self.schemas.work(deadline, move || Schema::suits_level_2(&text)).await?;
-            if !suits.map_err(|error| Reason::Internal.status(error.to_string(), &[]))? {
-                let what = "a schema that release 0.3 cannot enforce";
-                self.gateway.require_level(level::WIDE_SCHEMAS, what, deadline).await?;
-            }
-        }
         Ok(schema.warnings().iter().map(|it| printable(it).to_string()).collect())
     }
 

@@ -11,7 +11,6 @@ use tombolo_core::{
     command::{Check, Condition, KeyLimit, Operation},
     key::{KEY_BYTES_MAX, check_key},
     key_hash::hash_tag,
-    level,
     record::Sibling,
     token::{TokenKey, decode_context, decode_read_context, encode_read_context},
     witness::Witnesses,
@@ -174,13 +173,6 @@ impl<'a> Scope<'a> {
             );
             return Err(Reason::RequestInvalid.status(text, &[]));
         }
-        if self.topology.levels.of(self.topology.region) < level::RANGE_CHECKS {
-            let region = self.topology.local_name();
-            let text = format!(
-                "checking a range needs release level 5: run `tombolo ctl upgrade finish` in region `{region}`"
-            );
-            return Err(Reason::UpgradeNeeded.status(text, &[("regions", region)]));
-        }
         // A prefix with `}` has an end.
         let (start, end) = key_range(prefix, start_key, &Bytes::new())?;
         // The first bound behind the longest key has one more byte.
@@ -192,16 +184,9 @@ impl<'a> Scope<'a> {
 
     fn decode_unchanged(&self, key: &[u8], token: &Bytes) -> Result<Condition, Status> {
         match decode_read_context(self.token_key, self.namespace, key, token) {
-            Ok((context, expired, _)) if self.has_level(level::MARKED_EXPIRY) => {
-                Ok(Condition::Unchanged(context, expired))
-            }
-            Ok(_) | Err(_) => self.require_context(key, token).map(Condition::ContextCurrent),
+            Ok((context, expired, _)) => Ok(Condition::Unchanged(context, expired)),
+            Err(_) => self.require_context(key, token).map(Condition::ContextCurrent),
         }
-    }
-
-    /// Whether all regions have the release level of a feature.
-    pub(crate) fn has_level(&self, feature: u32) -> bool {
-        feature <= self.topology.written_level()
     }
 
     pub(crate) fn encode_context(&self, key: &[u8], context: &VersionVector) -> Bytes {
@@ -253,14 +238,7 @@ impl<'a> Scope<'a> {
         }
         let empty = VersionVector::new();
         let context = record.map_or(&empty, Record::context);
-        let expired = match record.map(|it| it.last_expiry(self.now)) {
-            Some(expired)
-                if expired != HybridTime::ZERO && self.has_level(level::MARKED_EXPIRY) =>
-            {
-                expired
-            }
-            Some(_) | None => HybridTime::ZERO,
-        };
+        let expired = record.map_or(HybridTime::ZERO, |record| record.last_expiry(self.now));
         (versions, self.encode_read_context(key, context, expired))
     }
 

@@ -1,18 +1,14 @@
 //! Keeps a deletion with a context under `lww` from removing a value that the context has not seen.
 //!
-//! At release level 3, the state machine does that ([`tombolo_core::execute::seen`]). Below it, the
-//! deletion gets a check, which replicas of all releases execute.
+//! The deletion gets a check, which the state machine executes ([`tombolo_core::execute::seen`]).
 
 use tokio::time::Instant;
 use tombolo_core::{
     Content, Rule,
     catalog::Namespace,
     command::{Check, Condition, Operation, Write},
-    execute::seen::spared,
-    level,
 };
-use tombolo_edge::{reason::Reason, status::quoted};
-use tombolo_shard::{Shard, WriteOutcome, WriteReply};
+use tombolo_shard::{Shard, WriteReply};
 use tonic::Status;
 
 use super::{Values, write::WriteKind};
@@ -30,15 +26,12 @@ pub(super) fn deletions_of_seen(write: &Write) -> impl Iterator<Item = &Operatio
 }
 
 /// The write with a check for each of its [`deletions_of_seen`], after those of the client.
-pub(super) fn limit_deletions(write: &Write, has_level: bool) -> Write {
+pub(super) fn limit_deletions(write: &Write) -> Write {
     let mut limited = write.clone();
-    limited.checks.extend(deletions_of_seen(write).map(|deletion| Check {
-        key: deletion.key.clone(),
-        condition: match &deletion.context {
-            Some(context) if !has_level => Condition::ContextCurrent(context.clone()),
-            Some(_) | None => Condition::OnlySeen,
-        },
-    }));
+    limited.checks.extend(
+        deletions_of_seen(write)
+            .map(|deletion| Check { key: deletion.key.clone(), condition: Condition::OnlySeen }),
+    );
     limited
 }
 
@@ -52,29 +45,8 @@ impl Values {
         deadline: Instant,
     ) -> Result<WriteReply, Status> {
         self.gateway.routing.require_leader(shard)?;
-        let topology = self.gateway.topology();
-        let has_level = level::SEEN_DELETIONS <= topology.levels.of(topology.region);
-        let limited = limit_deletions(write, has_level);
+        let limited = limit_deletions(write);
         shard.mark_in_place(write.namespace);
-        let mut reply = self.write(shard, namespace, &limited, WriteKind::Plain, deadline).await?;
-
-        // The client's own checks come first.
-        if let WriteOutcome::ChecksFailed(failed) = &reply.outcome
-            && let Some(failed) = failed.first().filter(|it| write.checks.len() <= it.check)
-        {
-            let result = match (&write.operations[..], &failed.actual) {
-                ([deletion], Some(record)) => {
-                    spared(record, deletion.context.as_ref(), self.gateway.shards().clock().now())
-                }
-                _ => None,
-            };
-            let result = result.ok_or_else(|| {
-                let key = limited.checks.get(failed.check).map(|it| quoted(&it.key));
-                let text = format!("key {} has changed since it was read", key.unwrap_or_default());
-                Reason::ConflictMoved.status(text, &[])
-            })?;
-            reply.outcome = WriteOutcome::Written(vec![result]);
-        }
-        Ok(reply)
+        self.write(shard, namespace, &limited, WriteKind::Plain, deadline).await
     }
 }

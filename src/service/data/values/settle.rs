@@ -13,7 +13,6 @@ use tombolo_core::{
     command::{Answer, Check, Condition, Operation, Write, WriteResult},
     element::user_key,
     ledger::{LedgerPosition, ReviewOutcome},
-    level,
     token::SessionToken,
 };
 use tombolo_edge::{
@@ -80,10 +79,6 @@ impl Values {
         call: &CallOptions,
     ) -> Result<pb::RestoreConflictResponse, Status> {
         let namespace = self.settled_namespace(&message.namespace, call).await?;
-        if namespace.rule == Rule::Map {
-            let what = "restoring a field of a map";
-            self.gateway.require_level(level::FIELD_RESTORES, what, call.deadline).await?;
-        }
         let found = self.find_conflict(&namespace, &message.id, call).await?;
         self.gateway.routing.check_named_shard(call)?;
         let (shard, entry) = match found {
@@ -252,7 +247,7 @@ impl Values {
         write: &Write,
         call: &CallOptions,
     ) -> Result<pb::ResolveConflictResponse, Status> {
-        let stamp = self.stamp(namespace, tombolo_core::stamp::Purpose::Request, 0);
+        let stamp = super::stamp::stamp_of(namespace, tombolo_core::stamp::Purpose::Request, 0);
         let write = &Write { stamp, ..write.clone() };
         let reply =
             self.write(shard, namespace, write, WriteKind::Settlement, call.deadline).await?;

@@ -14,28 +14,22 @@ use tonic::Status;
 use super::Values;
 
 impl Values {
-    /// `client` is only needed for a write without a request id.
-    pub(super) fn stamp(
-        &self,
-        namespace: &Allowed,
-        purpose: Purpose,
-        client: u64,
-    ) -> Option<Box<Stamp>> {
-        let user = namespace.caller().user().unwrap_or_default();
-        let is_usual = user.is_empty() && purpose == Purpose::Request && client == 0;
-        if is_usual || self.gateway.topology().written_level() < level::STAMPS {
-            return None;
-        }
-        let user = Bytes::copy_from_slice(user.as_bytes());
-        Some(Box::new(Stamp { user, client, purpose, ..Stamp::default() }))
-    }
-
     /// Attributes a write to the client that its request names apart from its id, if any.
     pub(super) fn name_client(&self, write: &mut Write, client: u64) {
         if client != 0 && level::INTENTS <= self.gateway.topology().written_level() {
             write.stamp.get_or_insert_default().client = client;
         }
     }
+}
+
+/// `client` is only needed for a write without a request id.
+pub(super) fn stamp_of(namespace: &Allowed, purpose: Purpose, client: u64) -> Option<Box<Stamp>> {
+    let user = namespace.caller().user().unwrap_or_default();
+    if user.is_empty() && purpose == Purpose::Request && client == 0 {
+        return None;
+    }
+    let user = Bytes::copy_from_slice(user.as_bytes());
+    Some(Box::new(Stamp { user, client, purpose, ..Stamp::default() }))
 }
 
 /// Later undos ignore the writes of an undo, so only an administrator can mark a commit as one.

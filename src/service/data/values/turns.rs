@@ -21,7 +21,6 @@ use tombolo_core::{
     command::{FailedCheck, KeyLimit},
     key::BATCH_OPERATIONS_MAX,
     key_hash::hash_of_key,
-    level,
 };
 use tombolo_edge::{
     ask::{Question, ask_leaves},
@@ -160,11 +159,7 @@ impl<'a> Turn<'a> {
         let map = shard.topology().splits.map();
         let earlier = ticket.hashes.iter().take(BATCH_OPERATIONS_MAX).copied();
         let hashes = earlier.chain(write.keys().map(hash_of_key));
-        let mut shards = BTreeMap::from_iter(hashes.map(|hash| (map.shard_of_hash(hash), hash)));
-        // Other leaders may have an earlier release.
-        if shard.topology().written_level() < level::COMMITS {
-            shards.retain(|&id, _| id == shard.id());
-        }
+        let shards = BTreeMap::from_iter(hashes.map(|hash| (map.shard_of_hash(hash), hash)));
         ticket.hashes = shards.values().copied().collect();
 
         // The client's own time lacks the way to the home and back.
@@ -183,7 +178,6 @@ impl<'a> Turn<'a> {
             number: ticket.number,
             read: write.checks.iter().map(|it| name(&it.key)).collect(),
             written: written.map(|key| name(key)).collect(),
-            attempt_ms: if is_from_region { u32::MAX } else { attempt.duration_ms },
             asks_again: attempt.can_wait,
             ..Default::default()
         };
@@ -284,9 +278,6 @@ pub struct TakeTurn {
     /// Whether the client reads next. Otherwise it commits, and waiting for writers would only make its checks fail.
     #[prost(bool, tag = "5")]
     will_read: bool,
-    /// Release 0.5 has this instead of `hold_ms`.
-    #[prost(uint32, tag = "6")]
-    attempt_ms: u32,
     #[prost(uint32, tag = "7")]
     wait_ms: u32,
     /// How long the claim lasts once it has its turn.
@@ -297,7 +288,6 @@ pub struct TakeTurn {
     asks_again: bool,
 }
 
-/// Release 0.5 answers with a `bool`, which is encoded like the first field.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Taken {
     #[prost(bool, tag = "1")]
@@ -343,20 +333,5 @@ impl Question for EndTurn {
     async fn answer(&self, values: &Values, _: &Shard, _: Instant) -> Result<(), Status> {
         values.turns.end((self.since, self.number));
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn release_0_5_and_this_one_read_each_others_answers_about_a_turn() {
-        for has_claim in [false, true] {
-            let taken = Taken::decode(&has_claim.encode_to_vec()[..]).unwrap();
-            assert_eq!(taken, Taken { has_claim, is_blocked: false });
-            let blocked = Taken { has_claim, is_blocked: true }.encode_to_vec();
-            assert_eq!(bool::decode(&blocked[..]), Ok(has_claim));
-        }
     }
 }

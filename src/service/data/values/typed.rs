@@ -513,7 +513,7 @@ pub(crate) fn type_mismatch(rule: Rule, path: &[Bytes], operation: &str) -> Stat
         }
         (Rule::Bounded, _) if operation == Action::Clear.name() => {
             "a bounded counter cannot be deleted unless it is empty, because other regions may be \
-             spending its rights; subtract its sum first (deleting needs release level 5)"
+             spending its rights; subtract its sum first"
                 .to_owned()
         }
         _ => format!("`{operation}` is not supported in namespaces of rule `{name}`"),
@@ -564,7 +564,7 @@ pub(crate) fn refusal_status(
             .status("the subtraction would take the bounded counter below zero", &metadata),
         MutationError::TooManyElements => {
             let text = with_path("too many elements for one atomic write would change".to_owned());
-            let remedy = "from release level 3 on, a request that only deletes has no limit";
+            let remedy = "a request that only deletes has no limit";
             Reason::TooManyElements.status(format!("{text}; {remedy}"), &metadata)
         }
     }

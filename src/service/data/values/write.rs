@@ -109,7 +109,7 @@ impl Values {
 
         let retained = if kind == WriteKind::Settlement {
             policy.as_deref().map(|policy| self.retain_settlement(policy, write))
-        } else if needs_retention(policy.as_deref(), write) {
+        } else if needs_retention(policy.as_deref()) {
             policy = Box::pin(self.held_policy(shard, policy, deadline)).await?;
             self.gateway.routing.require_leader(shard)?;
             Box::pin(self.retain(shard, namespace, policy.as_deref(), write, whole, deadline))

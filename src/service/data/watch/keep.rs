@@ -29,7 +29,7 @@ pub(super) async fn keep_changes(
     let namespace = gateway.namespace(&watch.namespace, &[Verb::Read], call).await?;
     check_reader_name(&message.reader)?;
     let range = request::decode_range(&watch)?;
-    let shards = request::shards_of(gateway, &range);
+    let shards = request::shards_of(&range);
     let watch = request::decode(gateway, &namespace, range, watch)?;
     let topology = gateway.topology();
     if topology.levels.of(topology.region) < level::READERS {

@@ -9,7 +9,6 @@ use tombolo_core::{
     catalog::Namespace,
     element,
     feed::{ChangesOf, Cursor, Filter, Origins, PendingSplits},
-    level::CONTINUED_FEEDS,
     split::RangeShards,
     token::ResumeToken,
 };
@@ -45,12 +44,9 @@ pub(super) struct WatchRequest {
     pub(super) continues: bool,
 }
 
-/// The shards that a watcher reads. A node of an earlier release would reset those that it has skipped.
-pub(super) fn shards_of(gateway: &Gateway, (start, end): &KeyRange) -> RangeShards {
-    match CONTINUED_FEEDS <= gateway.topology().written_level() {
-        true => RangeShards::of(start, end.as_deref()),
-        false => RangeShards::default(),
-    }
+/// The shards that a watcher reads.
+pub(super) fn shards_of((start, end): &KeyRange) -> RangeShards {
+    RangeShards::of(start, end.as_deref())
 }
 
 /// Validates and decodes the rest of a request.

@@ -8,7 +8,6 @@ use tokio::time::Instant;
 use tombolo_core::{
     ShardId,
     feed::{Cursor, SplitEvent},
-    level::CONTINUED_FEEDS,
     split::ShardMap,
 };
 use tombolo_edge::{gateway::Gateway, reason::Reason};
@@ -48,10 +47,7 @@ impl Watcher {
     /// Sends the events that are due. Returns a map in which no shard of the watcher has split.
     pub(super) async fn send_split_events(&mut self) -> Result<Arc<ShardMap>, EndReason> {
         let map = self.shard_map();
-        // An inherited shard proves the level to a node that has just started.
-        let has_level = CONTINUED_FEEDS <= self.shared.gateway.topology().written_level();
-        let continues = self.continues && (has_level || !self.splits.inherited.is_empty());
-        while let Some(event) = self.splits.next(&map, &self.feeds, continues) {
+        while let Some(event) = self.splits.next(&map, &self.feeds, self.continues) {
             self.take_step(event, pb::Reset { reason: pb::ResetReason::Split.into() }).await?;
         }
         Ok(map)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use prost::Message;
 use tokio::time::Instant;
-use tombolo_core::{NamespaceId, ShardId, level};
+use tombolo_core::{NamespaceId, ShardId};
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_shard::{Consistency, Shard, catalog::Node};
 use tonic::{Response, Status, metadata::MetadataMap};
@@ -60,13 +60,11 @@ impl Gateway {
         metadata: MetadataMap,
     ) -> Result<impl Future<Output = Result<internal::ReadIndexResponse, Status>> + use<>, Status>
     {
-        let (topology, channels) = (self.topology(), &self.routing.channels);
-        let is_shared =
-            metadata.is_empty() && level::SHARED_CALLS <= topology.levels.of(topology.region);
+        let channels = &self.routing.channels;
         let (channel, streams) = (channels.get(&leader.raft)?, channels.read_indexes.clone());
         let identity = Some(self.routing.identity_to(leader.id));
         Ok(async move {
-            if is_shared {
+            if metadata.is_empty() {
                 let question = internal::AskShardsRequest {
                     identity: identity.clone(),
                     name: ReadIndex::NAME.to_owned(),

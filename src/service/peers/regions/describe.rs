@@ -75,9 +75,7 @@ pub async fn ask_membership(
     if region == regions.gateway.topology().region {
         return membership(regions, deadline).await.ok();
     }
-    // Release 0.5 takes it for a probe.
-    let message =
-        internal::DescribeRequest { asks_membership: true, is_probe: true, ..Default::default() };
+    let message = internal::DescribeRequest { asks_membership: true, ..Default::default() };
     call(regions, region, message, deadline).await?.membership
 }
 

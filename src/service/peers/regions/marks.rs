@@ -1,4 +1,4 @@
-//! Copies the marks of reviewed conflicts from the other holders. Needs release level 3.
+//! Copies the marks of reviewed conflicts from the other holders.
 //!
 //! A shard's leader regularly compares a digest of its marks with theirs. If they differ, it fetches all
 //! their marks, and merges them ([`Mark::after`]). So there is no queue, and a region that was cut off,
@@ -15,7 +15,6 @@ use tombolo_core::{
     Actor, HybridTime, NamespaceId, RegionId, VersionVector,
     codec::{Codec, DecodeError, Reader, Writer},
     ledger::{LedgerId, LedgerPosition, Mark},
-    level,
 };
 use tombolo_edge::{
     failure::failure_of,
@@ -63,8 +62,7 @@ async fn copy_in_shard(regions: &RegionCalls, shard: &Shard, interval: Duration)
         && let Some(pass) = worker.next_pass().await
     {
         let mut earlier = std::mem::take(&mut compared);
-        let has_level = level::SHARED_MARKS <= topology.written_level();
-        if !has_level || !shard.is_leader() || shard.store().ledger_sizes().is_empty() {
+        if !shard.is_leader() || shard.store().ledger_sizes().is_empty() {
             continue;
         }
         let mut copies = Vec::new();

@@ -22,7 +22,6 @@ use tombolo_core::{
     bounded::{Counter, Shortfall, Transfer, restock},
     command::Write,
     key::check_key,
-    level,
     policy::{Account, Refusal},
     typed::{Action, Mutation},
 };
@@ -121,7 +120,7 @@ pub async fn write_with_rights(
     let until = began + WAIT_MAX.min(time_left.saturating_sub(WRITE_TIME_MIN).max(time_left / 2));
     let search = Search { regions, shard, namespace, began, until };
     let increases = restock::increases(write);
-    if increases.is_empty() || !has_restocks(regions, until).await {
+    if increases.is_empty() {
         return write_or_obtain(&search, write, deadline).await;
     }
     let write = restock::with_restocks(write.clone(), &shard.clearance(namespace).0);
@@ -135,17 +134,6 @@ pub async fn write_with_rights(
         }
     }
     Ok(reply)
-}
-
-/// Whether all regions understand restocks.
-async fn has_restocks(regions: &RegionCalls, until: Instant) -> bool {
-    let topology = regions.gateway.topology();
-    // The rule needs level 2, so such a region has not reported its level yet.
-    let is_unknown = |&region: &RegionId| topology.levels.of(region) < level::POLICIES;
-    if topology.regions_below(level::RESTOCKS).iter().any(is_unknown) {
-        regions.gateway.shards().await_written_level(level::RESTOCKS, until).await;
-    }
-    level::RESTOCKS <= topology.written_level()
 }
 
 async fn write_or_obtain(

@@ -41,11 +41,6 @@ pub async fn keys(
     namespace.check_range(Verb::Read, prefix, end_of_prefix(prefix).as_deref())?;
     let (shard, id) = (gateway.shards().catalog_shard(), namespace.id);
     gateway.require_held(shard, id, call.deadline).await?;
-    // Before forwarding, because a leader of an earlier version lacks the RPC.
-    gateway.shards().await_own_level(call.deadline).await;
-    if !shard.has_annexes() {
-        return Ok(pb::GetSealingKeysResponse::default());
-    }
     let scope = Bytes::copy_from_slice(&sealing_scope(prefix));
     let request = &internal::GetSealingKeyRequest { namespace: id.0, scope };
     let attempt = |shard_id, shard: Option<Shard>| async move {

@@ -8,8 +8,7 @@ use futures::{Stream, StreamExt as _, future};
 use prost::Message as _;
 use tokio::time::{Instant, timeout_at};
 use tombolo_core::{
-    NamespaceId, ShardId, access::Verb, catalog::Namespace, level, split::RangeShards,
-    token::SessionToken,
+    NamespaceId, ShardId, access::Verb, catalog::Namespace, split::RangeShards, token::SessionToken,
 };
 use tombolo_edge::{
     ask::{Question, ask_leaves},
@@ -171,13 +170,12 @@ impl PrepareScan {
         query: Option<&Query>,
         shards: &[ShardId],
     ) -> Result<Option<FirstRead>, Status> {
-        let (scan, topology) = (&self.scan, gateway.topology());
+        let scan = &self.scan;
         let is_global = matches!(scan.consistency.and_then(|it| it.level), Some(Level::Global(_)));
         if shards.iter().all(|&id| gateway.routing.local(id).is_some())
             || !(1..=RESPONSE_KEYS_MAX as u64).contains(&scan.limit)
             || !scan.session_token.is_empty()
             || is_global
-            || topology.levels.of(topology.region) < level::SHARED_CALLS
         {
             return Ok(None);
         }

@@ -35,7 +35,7 @@ pub struct TakeStep {
     /// Whether it waits for a lock that only its coordinator would release in time.
     #[prost(bool, tag = "4")]
     pub(super) needs_caller: bool,
-    /// This field and the next four are those of `WholeCommit`. Without them, as in release 0.5, a part stands alone.
+    /// This field and the next four are those of `WholeCommit`.
     #[prost(fixed64, optional, tag = "5")]
     pub(super) now: Option<u64>,
     #[prost(bool, tag = "6")]

@@ -192,9 +192,8 @@ impl<'a> Sender<'a> {
         });
         let needs_caller = *waits && matches!(step, Step::Prepare { .. });
         let Notes { begun_at, growth, has_effect, namespace, .. } = *self.notes.lock();
-        // The decider judges the whole commit. In release 0.5 it does not, so then each part is judged, too.
-        let is_judged = matches!(step, Step::Decide { verdict: Verdict::Committed(_), .. })
-            || topology.levels.of(topology.region) < level::WHOLE_QUOTAS;
+        // The decider judges the whole commit.
+        let is_judged = matches!(step, Step::Decide { verdict: Verdict::Committed(_), .. });
         let question = TakeStep {
             step: encode(step),
             waits: *waits,

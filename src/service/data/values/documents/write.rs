@@ -15,7 +15,6 @@ use tombolo_core::{
     command::Write,
     document::{Document, Edit, Mode, Refusal},
     key::BATCH_OPERATIONS_MAX,
-    level,
     typed::{Action, Mutation, MutationError},
 };
 use tombolo_edge::reason::Reason;
@@ -61,7 +60,7 @@ pub(in crate::values) async fn write_documents(
 ) -> Result<WriteReply, Status> {
     let to_status = |error| values.gateway.status(error);
     check_size(write)?;
-    let write = &at_written_level(values, write, deadline).await?;
+    let write = &restating(write);
     if schema.is_none() {
         return shard.write(write, deadline).await.map_err(to_status);
     }
@@ -95,7 +94,7 @@ pub(in crate::values) async fn admit_documents(
     deadline: Instant,
 ) -> Result<Write, Status> {
     check_size(write)?;
-    let write = at_written_level(values, write, deadline).await?;
+    let write = restating(write);
     if schema.is_none() {
         Ok(write)
     } else {
@@ -129,26 +128,15 @@ async fn checked(
     }
 }
 
-/// The write in the newest form that all regions understand.
-async fn at_written_level(
-    values: &Values,
-    write: &Write,
-    deadline: Instant,
-) -> Result<Write, Status> {
-    if write.mutations.iter().any(|it| it.expire.is_some()) {
-        values
-            .gateway
-            .require_level(level::TYPED_TTL, "a document's time to live", deadline)
-            .await?;
-    }
-    let restates = level::WHOLE_DOCUMENTS <= values.gateway.topology().written_level();
+/// The write with edits that [restate](Edit::restates) their fields.
+fn restating(write: &Write) -> Write {
     let mut write = write.clone();
     for mutation in &mut write.mutations {
         if let Action::Document(edit) = &mut mutation.action {
-            edit.restates = restates;
+            edit.restates = true;
         }
     }
-    Ok(write)
+    write
 }
 
 fn check_size(write: &Write) -> Result<(), Status> {

@@ -75,11 +75,7 @@ impl TransactionClaims {
             let until = end.min(*ahead.borrow_and_update());
             let _ = timeout_at(until, ahead.changed()).await;
         };
-        let hold = match turn.hold_ms {
-            _ if is_blocked => MARGIN,
-            0 => WAIT_MAX.min(MARGIN + 2 * millis(turn.attempt_ms)),
-            hold_ms => HOLD_MAX.min(millis(hold_ms)),
-        };
+        let hold = if is_blocked { MARGIN } else { HOLD_MAX.min(millis(turn.hold_ms)) };
         if !is_blocked || turn.asks_again {
             waiting.0 = None;
             self.0.lock().claim(turn, Instant::now() + hold);
@@ -155,7 +151,8 @@ mod tests {
 
     fn turn(since: u64, [read, written]: [u64; 2], will_read: bool) -> TakeTurn {
         let (read, written) = (vec![read], vec![written]);
-        TakeTurn { since, read, written, will_read, wait_ms: 9000, ..Default::default() }
+        let hold_ms = MARGIN.as_millis().try_into().unwrap();
+        TakeTurn { since, read, written, will_read, wait_ms: 9000, hold_ms, ..Default::default() }
     }
 
     /// The clock of these tests only advances by timers.
