@@ -7,8 +7,7 @@ use tempfile::TempDir;
 use tombolo_client::{Operations, Session, proto as pb};
 use tombolo_core::ShardId;
 use tombolo_testing::{
-    Cluster, US_AND_EU, assert_reason, at_level, create_user, grant, new_request_id,
-    wait_for_membership,
+    Cluster, US_AND_EU, assert_reason, create_user, grant, new_request_id, wait_for_membership,
     world::{World, held_by_all, with_home},
 };
 
@@ -222,21 +221,6 @@ async fn it_waits_for_its_session_and_contexts_without_holding_a_lock() {
         assert!(commit.deadline(tombolo_testing::TIMEOUT).await.unwrap().committed);
     }
     world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_is_refused_while_a_region_is_below_level_4() {
-    let prepare = async |nodes: &mut [tombolo_testing::TestNode]| at_level(&nodes[1].config, 3);
-    let cluster = Cluster::start_prepared(&US_AND_EU, 2, prepare).await;
-    let ([a, b], keys) =
-        (&two_keys(&cluster, "k"), cluster.client("us").await.namespace("default"));
-    let refused = keys.commit().put(a, "v").put(b, "v").await.unwrap_err();
-    assert_reason(&refused, "CROSS_SHARD_BATCH");
-    assert!(refused.to_string().contains("release level 4"), "{refused}");
-    cluster.command("eu", "ctl upgrade finish").await.succeeds();
-    cluster.wait_for_newest_level().await;
-    assert!(keys.commit().put(a, "v").put(b, "v").ack_regions(1).await.unwrap().committed);
-    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

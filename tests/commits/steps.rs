@@ -9,7 +9,6 @@ use tombolo_core::{
     Content, HybridTime, RequestId, Rule,
     command::{Operation, Write},
     commit::{Attempt, Part, Step, StepOutcome, Verdict, Vote},
-    level::COMMITS,
     typed::{Action, Mutation},
 };
 use tombolo_proto::v1::kv_service_client::KvServiceClient;
@@ -375,10 +374,6 @@ async fn with_tls_leaders_on_two_nodes_commit_report_failed_checks_and_resolve_a
         certificates.protect(config);
         with_cluster_key(config);
         config.raft.balance = false;
-    })
-    .await;
-    wait_until("the release level is known", async || {
-        cluster.nodes.iter().all(|it| COMMITS <= it.running().shards().topology().written_level())
     })
     .await;
     cluster.make_leader_of(cluster.catalog_shard(), 0).await;

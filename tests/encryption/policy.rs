@@ -4,7 +4,7 @@ use tempfile::TempDir;
 use tombolo::{assignment, config::Config};
 use tombolo_proto::v1 as pb;
 use tombolo_testing::{
-    Cluster, Invocation, US_AND_EU, at_level, encrypted, free_address, in_time,
+    Cluster, Invocation, US_AND_EU, encrypted, free_address, in_time,
     markdown::read,
     program, put_request, wait_for_keys, wait_for_membership, wait_until, wait_until_paused,
     world::{SHARDS, World, held_by, marker, reason, with_home},
@@ -81,20 +81,6 @@ async fn only_encrypted_regions_become_holders_and_the_requirement_is_not_lost()
     let silent = world.update("orders", encrypted_in(&["eu"])).await.unwrap_err();
     assert_eq!(reason(&silent), "POLICY_BUSY", "{silent}");
     assert!(!is_required().await);
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_requirement_needs_release_level_3() {
-    let world = World::start_with(&[("us", 1)], |it| {
-        at_level(it, 2);
-        encrypted(it);
-    })
-    .await;
-    let refused = world.update("default", encrypted_in(&["us"])).await.unwrap_err();
-    assert_eq!(reason(&refused), "UPGRADE_NEEDED");
-    world.client("us").admin().finish_upgrade().await.unwrap();
-    world.apply("default", encrypted_in(&["us"])).await;
     world.stop().await;
 }
 

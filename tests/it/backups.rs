@@ -24,7 +24,7 @@ use tombolo_core::{
 };
 use tombolo_proto::v1::namespace_service_client::NamespaceServiceClient;
 use tombolo_testing::{
-    Certificates, Cluster, TIMEOUT, at_level, channel, in_time, values, wait_until, wait_within,
+    Certificates, Cluster, TIMEOUT, channel, in_time, values, wait_until, wait_within,
     with_cluster_key, world::held_by,
 };
 
@@ -404,21 +404,4 @@ async fn pins_end_unless_they_are_kept() {
     .await;
     assert!(!is_lost(&kept).await);
     cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_needs_no_pins_below_level_4_and_notices_commits_after_an_upgrade() {
-    let cluster = Cluster::start_configured(&[("us", 1)], SHARDS, |it| at_level(it, 3)).await;
-    let (client, place) = (cluster.client("us").await, TempDir::new().unwrap());
-    let accounts = create_accounts(&client).await;
-    assert!(client.admin().pin_region().await.unwrap().is_empty());
-    let reported = back_up_around(&cluster, place.path(), async {
-        wait_until("it is upgraded", async || client.admin().finish_upgrade().await.is_ok()).await;
-        cluster.wait_for_newest_level().await;
-        transfer(&accounts, &one_in_each_shard(&cluster), 1).await;
-    })
-    .await;
-    assert!(reported.contains(NEW_BACKUP), "{reported}");
-    cluster.stop().await;
-    assert_eq!(restored_total(place.path()).await, 0);
 }

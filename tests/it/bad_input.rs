@@ -161,9 +161,9 @@ async fn each_invalid_request_has_its_own_reason_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_commit_across_shards_is_refused_and_names_two_keys() {
-    let cluster =
-        Cluster::start_configured(&[("us", 1)], 64, |it| tombolo_testing::at_level(it, 3)).await;
+async fn a_commit_of_bounded_counters_across_shards_is_refused_and_names_two_keys() {
+    let cluster = Cluster::start(&[("us", 1)], 64).await;
+    cluster.client("us").await.admin().create_namespace("stock", Rule::Bounded).await.unwrap();
     let mut kv = stub(&cluster).await;
     let remove = |key: &'static str| pb::Write {
         key: key.into(),
@@ -171,13 +171,13 @@ async fn a_commit_across_shards_is_refused_and_names_two_keys() {
         ..Default::default()
     };
     let writes = vec![remove("{a}1"), remove("{a}2"), remove("{b}1")];
-    let namespace = "default".to_owned();
-    let request = pb::CommitRequest { namespace: namespace.clone(), writes, ..Default::default() };
+    let request = pb::CommitRequest { namespace: "stock".into(), writes, ..Default::default() };
     let refused = kv.commit(request).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert_eq!(reason(&refused), Reason::CrossShardBatch);
     assert!(refused.message().contains("{a}1") && refused.message().contains("{b}1"), "{refused}");
 
+    let namespace = "default".to_owned();
     let condition = Some(pb::check::Condition::Absent(pb::Absent {}));
     let checks = vec![pb::Check { key: "k".into(), condition }; 1025];
     let request = pb::CommitRequest { namespace: namespace.clone(), checks, ..Default::default() };

@@ -92,7 +92,7 @@ async fn move_clock_of_leader(offset_ms: i64) {
         all
     })
     .await;
-    let series = format!("tombolo_clock_outside{{peer_node=\"{wrong_id}\",node=\"{wrong_id}\"}}");
+    let series = format!("tombolo_clock_outside{{peer_node=\"{wrong_id}\"}}");
     assert_eq!(metric(other, &series).await, 1.0);
 
     // The node serves requests with the corrected time.

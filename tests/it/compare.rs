@@ -9,10 +9,7 @@ use tombolo_client::{
     },
 };
 use tombolo_core::{NamespaceId, Rule, VersionVector, command::Merge, repair::RecordDiff};
-use tombolo_testing::{
-    Cluster, Outcome, TIMEOUT, US_AND_EU, at_level, tombolo, wait_until, wait_until_paused,
-    with_links_paused,
-};
+use tombolo_testing::{Cluster, Outcome, TIMEOUT, tombolo, wait_until, with_links_paused};
 
 use crate::api::activity::events;
 
@@ -151,42 +148,6 @@ async fn requested_repairs_end_under_writes_and_keep_what_their_source_has_lost(
     for region in [&us, &eu] {
         assert!(region.namespace("default").get("extra").await.unwrap().value().is_some());
     }
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repair_at_level_3_waits_until_it_can_keep_what_its_source_has_lost() {
-    let cluster = Cluster::start_configured(&US_AND_EU, 1, |config| at_level(config, 3)).await;
-    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-    let has_key =
-        async |it: &Client| it.namespace("default").get("extra").await.unwrap().value().is_some();
-    let link = async || {
-        let links = eu.admin().list_links(None).await.unwrap().links;
-        links.into_iter().find(|it| it.namespace == "default").unwrap_or_default()
-    };
-    // Writes and deletions alone stop no repair.
-    Box::pin(under_writes(&us, &eu, async {
-        wait_until("eu has received writes", async || link().await.received_events > 7).await;
-        cluster.command("eu", "ctl repair us default --wait").await.succeeds();
-    }))
-    .await;
-
-    damage(&cluster, &eu).await;
-    us.admin().pause_link("eu").await.unwrap();
-    wait_until_paused(&us).await;
-    eu.namespace("default").put("in flight", "v").await.unwrap();
-    let done = link().await.repairs_done;
-    eu.admin().start_repair("us", Some("default")).await.unwrap();
-    wait_until("the repair has been tried", async || {
-        let link = link().await;
-        link.repairs_done > done || link.last_error.contains("stop the writes")
-    })
-    .await;
-    assert!(has_key(&eu).await, "the last copy is gone");
-
-    us.admin().resume_link("eu").await.unwrap();
-    events::wait_for(&eu, "repair", "a comparison with us found damaged data").await;
-    cluster.command("us", "ctl repair eu default --wait").await.succeeds();
-    assert!(has_key(&us).await && has_key(&eu).await);
+    events::wait_for(&us, "repair", "a comparison with eu found damaged data").await;
     cluster.stop().await;
 }

@@ -111,10 +111,8 @@ async fn earlier_concurrent_writes_of_another_region_survive_under_every_rule() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sets_and_maps_that_are_too_large_for_one_write_are_deleted() {
-    // From level 3 on, the server does it.
-    let cluster =
-        Cluster::start_configured(&[("us", 1)], 1, |it| tombolo_testing::at_level(it, 2)).await;
+async fn large_sets_and_maps_are_deleted_as_far_as_the_scan_has_seen_them() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
     let client = cluster.client("us").await;
     let (sets, maps) = (create(&client, Rule::Set).await, create(&client, Rule::Map).await);
     for thousand in 0..5 {
@@ -126,8 +124,6 @@ async fn sets_and_maps_that_are_too_large_for_one_write_are_deleted() {
         maps.mutate("large", fields).await.unwrap();
     }
     sets.mutate("small", Operations::new().insert("x")).await.unwrap();
-    assert_eq!(refusal(sets.delete("large").await), "TOO_MANY_ELEMENTS");
-    assert_eq!(refusal(maps.delete("large").await), "TOO_MANY_ELEMENTS");
     let first_page: Vec<String> = (0..1024).map(|number| format!("a{number}")).collect();
     write_all(&sets, Rule::Set, &first_page, 1).await;
 

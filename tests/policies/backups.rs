@@ -92,7 +92,7 @@ async fn regions_of(client: &Client, name: &str) -> (Vec<String>, Vec<String>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_of_level_4_is_restored_only_at_that_level() {
+async fn a_backup_is_restored_only_at_its_level() {
     let source = Cluster::start(&[("us", 1)], SHARDS).await;
     source.wait_for_newest_level().await;
     fill(&source.client("us").await, "default", "kept").await;
@@ -100,7 +100,7 @@ async fn a_backup_of_level_4_is_restored_only_at_that_level() {
     assert_eq!(place.read().await.0.level, Some(6));
     source.stop().await;
 
-    let target = Cluster::start_configured(&[("us", 1)], SHARDS, |it| at_level(it, 2)).await;
+    let target = Cluster::start_configured(&[("us", 1)], SHARDS, |it| at_level(it, 5)).await;
     place.run("restore", &[], &target, "us").await.refuses("release level 6");
     let us = target.client("us").await;
     us.admin().finish_upgrade().await.unwrap();
@@ -111,10 +111,8 @@ async fn a_backup_of_level_4_is_restored_only_at_that_level() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_has_only_what_the_region_holds_and_names_the_rest() {
-    let world = World::start_with(&US_AND_EU, |it| at_level(it, 2)).await;
+    let world = World::start_with(&US_AND_EU, |_| {}).await;
     let (cluster, eu, secret) = (&world.cluster, world.client("eu"), marker());
-    let (summary, _) = Place::create(cluster, "us").await.0.read().await;
-    assert_eq!((summary.format, summary.level), (1, None), "earlier versions can read it");
 
     world.create("orders", pb::Rule::Lww, held_by(&["eu"])).await;
     fill(&eu, "orders", &secret).await;

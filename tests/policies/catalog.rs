@@ -7,8 +7,7 @@ mod moves;
 use tombolo_client::Client;
 use tombolo_proto::v1::{self as pb, Membership};
 use tombolo_testing::{
-    Outcome, US_AND_EU, at_level, values, wait_for_keys, wait_for_membership, wait_for_namespace,
-    wait_until,
+    Outcome, US_AND_EU, values, wait_for_keys, wait_for_membership, wait_for_namespace, wait_until,
     world::{SHARDS, World, held_by, key_in},
 };
 
@@ -92,8 +91,8 @@ async fn a_configured_home_changes_nothing_until_it_has_the_changes_of_the_forme
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn at_level_2_a_fenced_home_and_its_successor_keep_namespaces_of_one_name_apart() {
-    let mut world = World::start_with(&US_AND_EU, |config| at_level(config, 2)).await;
+async fn a_fenced_home_and_its_successor_keep_namespaces_of_one_name_apart() {
+    let mut world = World::start_with(&US_AND_EU, |_| {}).await;
     let us = world.client("us");
     create(&us, "earlier").await;
     wait_for_namespace(&world.client("eu"), "earlier").await;

@@ -20,11 +20,6 @@ async fn after_failover(regions: &[(&str, usize)], configure: impl Fn(&mut Confi
         configure(config);
     })
     .await;
-    wait_until("us knows the release levels", async || {
-        let listed = world.client("us").admin().list_regions().await;
-        listed.is_ok_and(|it| it.regions.iter().all(|region| 2 <= region.level))
-    })
-    .await;
     world.create(NAME, pb::Rule::Lww, with_home(held_by(&["us", "eu"]), "us")).await;
     world.client("us").namespace(NAME).put("sold", "ada").ack_regions(1).await.unwrap();
     world.cut_off("us");
@@ -114,19 +109,6 @@ async fn the_oldest_late_writes_beyond_the_budget_are_only_counted() {
     let (rows, notes) = listed(&world, "eu").await;
     assert_eq!(rows, ["a APPLIED", "a REPLACED", "a REPLACED"]);
     assert!(notes.contains("lacks up to 7 late writes"), "{notes}");
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn below_level_3_the_list_counts_what_was_collected() {
-    let world = after_failover(&PAIR, |it| tombolo_testing::at_level(it, 2)).await;
-    let us = world.client("us").namespace(NAME);
-    us.delete("sold").await.unwrap();
-    us.put("{sold}a", "1").await.unwrap();
-    heal_and_collect(&world).await;
-    let (rows, notes) = listed(&world, "eu").await;
-    assert_eq!(rows, ["{sold}a APPLIED"]);
-    assert!(notes.contains("lacks up to 1 late write"), "{notes}");
     world.stop().await;
 }
 

@@ -2,12 +2,11 @@
 
 mod access;
 
-use futures::future::join_all;
 use serde_json::{Value, json};
 use tombolo_client::Client;
 use tombolo_proto::v1::{self as pb, namespace_service_client::NamespaceServiceClient};
 use tombolo_testing::{
-    Cluster, Outcome, TestNode, at_level_1, channel, wait_for_membership, wait_until,
+    Cluster, Outcome, TestNode, channel, wait_for_membership, wait_until,
     world::{World, held_by, held_by_all, reason, with_home},
 };
 
@@ -158,31 +157,15 @@ async fn a_wait_names_the_region_that_is_cut_off() {
     world.stop().await;
 }
 
-/// One region is at level 1.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn policies_are_refused_until_every_region_is_upgraded() {
-    let prepare = async |nodes: &mut [TestNode]| at_level_1(&nodes[1].config);
-    let cluster = Cluster::start_prepared(&[("us", 1), ("eu", 1)], 2, prepare).await;
-    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-    wait_for_levels(&us, &[6, 1]).await;
+async fn sessions_and_contexts_outlast_the_first_policy_of_their_namespace() {
+    let (cluster, us, eu) = Cluster::start_pair(2).await;
     ctl(&cluster, "eu", "namespace create old", "").await.succeeds();
     let session = eu.session();
     eu.namespace("old").put("k", "before").session(&session).await.unwrap();
     let context = eu.namespace("old").get("k").await.unwrap().context;
 
-    let (old, new) = ("name = 'old'\nregions = 'all'", "name = 'new'\nregions = ['us']");
-    let cases = [
-        ("namespace apply -f -", old, "`eu`"),
-        ("namespace apply -f -", new, "`eu`"),
-        ("namespace create stock --rule bounded", "", "UPGRADE_NEEDED"),
-    ];
-    let refuses = async |region, (line, file, problem)| {
-        ctl(&cluster, region, line, file).await.fails(4, problem);
-    };
-    // Together, because each waits some seconds for a newer report of eu.
-    join_all(cases.into_iter().flat_map(|case| [refuses("us", case), refuses("eu", case)])).await;
-    wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok()).await;
-    wait_for_levels(&us, &[6, 6]).await;
+    let old = "name = 'old'\nregions = 'all'";
     ctl(&cluster, "eu", "namespace apply -f - --wait", old).await.succeeds();
     let stock = ctl(&cluster, "us", "namespace create stock --rule bounded", "").await.json();
     assert_eq!(stock["policy"]["regions"]["all"], true);

@@ -14,9 +14,9 @@ use tombolo_proto::v1::{
     backup_service_client::BackupServiceClient, namespace_service_client::NamespaceServiceClient,
 };
 use tombolo_testing::{
-    Cluster, Invocation, US_AND_EU, channel, copy_dir, frequent_cleanup, in_time, program,
-    random_bytes, tombolo, values, wait_for_keys, wait_for_membership, wait_for_namespace,
-    wait_until, wait_until_no_tombstones, with_links_paused, world::held_by,
+    Cluster, US_AND_EU, channel, copy_dir, frequent_cleanup, in_time, random_bytes, tombolo,
+    values, wait_for_keys, wait_for_membership, wait_for_namespace, wait_until,
+    wait_until_no_tombstones, with_links_paused, world::held_by,
 };
 
 use crate::placement::backups::{create_backup, has_begun_export};
@@ -96,15 +96,15 @@ async fn a_backup_from_the_middle_of_a_split_is_restored_with_equal_roots() {
     new.stop().await;
 }
 
-/// Recovers eu from a backup that `program` has made before a split, and then from one after it.
-async fn recover_in_split_cluster(program: &Path) -> (Cluster, TempDir) {
+/// Recovers eu from a backup from before a split, and then from one after it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletions_stay_deleted_in_a_region_that_is_restored_in_a_split_cluster() {
     let mut cluster = Cluster::start_configured(&US_AND_EU, 3, frequent_cleanup).await;
     cluster.wait_for_newest_level().await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     fill(&eu, "default").await;
-    let (before, create) =
-        (TempDir::new().unwrap(), Invocation::of(program).words("backup create"));
-    create.arg(before.path()).at(&cluster.addresses("eu")[0]).await.succeeds();
+    let before = TempDir::new().unwrap();
+    cluster.command("eu", "backup create").arg(before.path()).await.succeeds();
     cluster.split(6).await;
     wait_for_keys(&us, "default", 24).await;
     let (after, _) = back_up(&cluster).await;
@@ -128,12 +128,7 @@ async fn recover_in_split_cluster(program: &Path) -> (Cluster, TempDir) {
             assert_eq!(values(&cluster.client(region).await, "default").await, expected);
         }
     }
-    (cluster, after)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deletions_stay_deleted_in_a_region_that_is_restored_in_a_split_cluster() {
-    Box::pin(recover_in_split_cluster(&program())).await.0.stop().await;
+    cluster.stop().await;
 }
 
 /// Until it is recovered, its catalog has none of the restored namespaces.
@@ -168,18 +163,6 @@ async fn a_region_that_splits_between_its_restore_and_its_recovery_keeps_each_va
     for name in ["tags", "binary"] {
         tombolo("ctl verify").args(&regions).args(["-n", name]).await.succeeds();
     }
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of release 0.3 in TOMBOLO_0_3, which scripts/upgrade-test builds"]
-async fn a_backup_of_release_0_3_is_restored_after_a_split_and_its_commands_fail_by_name() {
-    let old = Path::new(&std::env::var_os("TOMBOLO_0_3").unwrap()).canonicalize().unwrap();
-    let (cluster, place) = Box::pin(recover_in_split_cluster(&old)).await;
-    let run =
-        |line| Invocation::of(&old).words(line).arg(place.path()).at(&cluster.addresses("us")[0]);
-    run("backup restore").await.refuses("this version cannot read it");
-    run("backup create").await.refuses(TOO_OLD);
     cluster.stop().await;
 }
 

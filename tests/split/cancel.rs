@@ -3,8 +3,8 @@
 use tombolo_client::proto::Membership;
 use tombolo_core::ShardId;
 use tombolo_testing::{
-    Cluster, Outcome, SplitStep, TIMEOUT, TestNode, US_AND_EU, at_level, tombolo,
-    wait_for_membership, wait_until, world::World,
+    Cluster, Outcome, SplitStep, TIMEOUT, TestNode, US_AND_EU, tombolo, wait_for_membership,
+    wait_until, world::World,
 };
 
 use crate::api::activity::events;
@@ -165,17 +165,4 @@ async fn so_does_the_seal_of_a_region_that_is_fenced_meanwhile() {
     us.admin().add_region("eu", 0, vec![]).await.unwrap();
     wait_for_membership(&us, "eu", Membership::Active).await;
     both_end_with_4_shards(world).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_split_that_began_at_level_3_continues() {
-    let prepare = async |nodes: &mut [TestNode]| at_level(&nodes[0].config, 3);
-    let cluster = Cluster::start_prepared(&[("us", 1)], 1, prepare).await;
-    cluster.suspend_splits_before("us", Some(SplitStep::Prepare));
-    split(&cluster, "us", "2 --yes").await.succeeds();
-    cluster.command("us", "ctl upgrade finish").await.succeeds();
-    split(&cluster, "us", "--cancel").await.refuses("below release level 4");
-    cluster.suspend_splits_before("us", None);
-    cluster.wait_for_split("us", 2).await;
-    cluster.stop().await;
 }

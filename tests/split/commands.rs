@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tombolo_client::proto as pb;
 use tombolo_testing::{
-    Cluster, Outcome, SplitStep, TestNode, US_AND_EU, at_level_1, free_address, metric, wait_until,
+    Cluster, Outcome, SplitStep, US_AND_EU, free_address, metric, wait_until,
     world::{World, held_by_all, with_home},
 };
 
@@ -26,12 +26,9 @@ fn column(output: &Value, field: &str) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_of_an_old_level_or_one_that_joins_is_named_until_it_is_fenced() {
-    let prepare = async |nodes: &mut [TestNode]| at_level_1(&nodes[1].config);
-    let cluster = Cluster::start_prepared(&US_AND_EU, 1, prepare).await;
+async fn a_region_that_joins_is_named_until_it_is_fenced() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
     let admin = cluster.client("us").await.admin();
-    ctl(&cluster, "shards split 2 --yes").await.refuses("level 3, which region eu did not report");
-    admin.fence_region("eu").await.unwrap();
     admin.add_region("ap", 3, vec![free_address()]).await.unwrap();
     ctl(&cluster, "shards split 2 --yes").await.refuses("region ap is joining");
     admin.fence_region("ap").await.unwrap();

@@ -1,6 +1,6 @@
 //! Watchers and sinks that continue when their shards split.
 
-use std::{collections::BTreeSet, ops::Range, path::Path, time::Duration};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -11,10 +11,10 @@ use tombolo_client::{
     Client, Keyspace, Operations, WatchEvent, WatchStream,
     proto::{ResetReason, Rule, Verb},
 };
-use tombolo_core::{ShardId, level::CONTINUED_FEEDS};
+use tombolo_core::ShardId;
 use tombolo_testing::{
-    Certificates, Cluster, SplitStep, TestNode, US_AND_EU, Writing, assert_reason, at_level,
-    create_user, frequent_cleanup, grant, in_time, program, put_all, wait_until, wait_until_equal,
+    Certificates, Cluster, SplitStep, US_AND_EU, Writing, assert_reason, create_user,
+    frequent_cleanup, grant, in_time, put_all, wait_until, wait_until_equal,
     wait_until_no_tombstones,
 };
 
@@ -97,7 +97,7 @@ async fn a_paused_watcher_gets_every_change_of_each_rule_after_two_doublings() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_live_watcher_and_sink_miss_nothing_during_two_doublings() {
     let (cluster, us, keys) = start(|_| {}).await;
-    let sink = Sink::start(&program(), &cluster, "live", Webhook::start().await);
+    let sink = Sink::start(&cluster, "live", Webhook::start().await);
     sink.webhook.wait_for_count("snapshot_completed", 1).await;
     let mut stream = keys.watch().resume(token_of_now(&keys).await).stream();
     next(&mut stream).await;
@@ -130,7 +130,7 @@ async fn a_trimmed_child_resets_the_keys_that_are_stored_under_its_parent() {
     put_all(&keys, [(gone.clone(), "v"), (kept.clone(), "v")]).await;
     let (mut consumer, mut stream) = (Consumer::default(), keys.watch().snapshot().stream());
     consumer.read_snapshot(&mut stream).await;
-    let mut sink = Sink::start(&program(), &cluster, "copy", Webhook::start().await);
+    let mut sink = Sink::start(&cluster, "copy", Webhook::start().await);
     cluster.split(2).await;
     keys.put(&kept, "new").await.unwrap();
     changes(&mut stream, 1).await;
@@ -159,7 +159,7 @@ async fn a_trimmed_child_resets_the_keys_that_are_stored_under_its_parent() {
         (consumer.rows(), stream.reset_reason(0)),
         (data.clone(), Some(ResetReason::HistoryGone))
     );
-    Sink::start_at(&program(), &cluster.addresses("us")[0], "copy", sink.webhook, "--accept loss")
+    Sink::start_at(&cluster.addresses("us")[0], "copy", sink.webhook, "--accept loss")
         .wait_until_streaming(&cluster, &data)
         .await;
     cluster.stop().await;
@@ -178,7 +178,7 @@ async fn the_children_finish_an_interrupted_snapshot() {
     drop(stream);
     let webhook = Webhook::start().await;
     webhook.inbox().unconfirmed_after = Some(2);
-    let mut sink = Sink::start(&program(), &cluster, "copy", webhook);
+    let mut sink = Sink::start(&cluster, "copy", webhook);
     sink.webhook.wait_for("k11", |_| true).await;
     assert!(!sink.process.end_with(Signal::KILL).await.is_success());
 
@@ -209,7 +209,7 @@ async fn the_children_finish_an_interrupted_snapshot() {
     assert_eq!(consumer.rows().len(), 20);
 
     sink.webhook.inbox().unconfirmed_after = None;
-    let sink = Sink::start(&program(), &cluster, "copy", sink.webhook);
+    let sink = Sink::start(&cluster, "copy", sink.webhook);
     sink.wait_until_streaming(&cluster, &rows(&us, NAME).await).await;
     assert_eq!(
         sink.webhook.changes("k10").last().map(|it| (key_of(it), &it["op"])),
@@ -261,10 +261,10 @@ async fn a_reset_in_a_region_that_has_not_split_removes_the_keys_of_another_regi
     let (keys, positions) = (us.namespace(NAME), us.namespace("sinks"));
     let start_in = |region: &str, webhook| {
         let endpoint = &cluster.addresses(region)[0];
-        Sink::start_at(&program(), endpoint, "copy", webhook, "--accept loss,overwrite")
+        Sink::start_at(endpoint, "copy", webhook, "--accept loss,overwrite")
     };
     keys.put("kept", "v").ack_regions(1).await.unwrap();
-    let mut sink = Sink::start(&program(), &cluster, "copy", Webhook::start().await);
+    let mut sink = Sink::start(&cluster, "copy", Webhook::start().await);
     sink.wait_until_streaming(&cluster, &rows(&us, NAME).await).await;
     sink.process.end_with(Signal::TERM).await.succeeds();
     end_registration(&us, NAME, "copy").await;
@@ -302,11 +302,6 @@ async fn a_reset_in_a_region_that_has_not_split_removes_the_keys_of_another_regi
 async fn with_tls_a_watcher_continues_in_the_children_and_only_within_its_grant() {
     let certificates = Certificates::new();
     let cluster = Cluster::start_configured(&[("us", 3)], 1, |it| certificates.protect(it)).await;
-    let has_level = || {
-        let mut nodes = cluster.nodes.iter().map(|it| it.running().shards().topology());
-        nodes.all(|it| CONTINUED_FEEDS <= it.written_level())
-    };
-    wait_until("the release level is known", async || has_level()).await;
     let admin = certificates.client_of(&cluster, "us", "admin").await;
     create_user(&admin, "app", vec![grant(Verb::Read, NAME, "own/")]).await;
     let (all, own) = (admin.namespace(NAME), certificates.client_of(&cluster, "us", "app").await);
@@ -391,29 +386,18 @@ async fn a_restored_cluster_resets_the_parent_of_a_watcher_that_has_continued() 
     new.stop().await;
 }
 
-/// A node of release 0.4 could not resume a token with inherited shards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_continues_only_once_no_region_is_below_level_4() {
-    let prepare = async |nodes: &mut [TestNode]| at_level(&nodes[1].config, 3);
-    let cluster = Cluster::start_prepared(&US_AND_EU, 1, prepare).await;
-    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+async fn a_watcher_that_has_continued_resumes_in_another_region_and_continues_there() {
+    let (cluster, us, eu) = Cluster::start_pair(1).await;
     let keys = us.namespace(NAME);
     keys.put("early", "v").ack_regions(1).await.unwrap();
     let mut in_us = keys.watch().resume(token_of_now(&keys).await).stream();
     next(&mut in_us).await;
     cluster.split(2).await;
-    let mut consumer = Consumer::default();
-    consumer.read_snapshot(&mut in_us).await;
-    assert_eq!(consumer.steps.join(", "), SEQUENCE);
-    assert_eq!(consumer.rows(), rows(&us, NAME).await);
-    let mut in_eu = eu.namespace(NAME).watch().resume(in_us.token().clone()).stream();
     let expected = put_in_each(&cluster, &keys, 1..3).await;
-    for stream in [&mut in_us, &mut in_eu] {
-        assert_eq!(changes(stream, 2).await, expected);
-    }
-
-    cluster.command("eu", "ctl upgrade finish").await.succeeds();
-    cluster.wait_for_newest_level().await;
+    assert_eq!(changes(&mut in_us, 2).await, expected);
+    let mut in_eu = eu.namespace(NAME).watch().resume(in_us.token().clone()).stream();
+    next(&mut in_eu).await;
     cluster.split(4).await;
     let expected = put_in_each(&cluster, &keys, 3..7).await;
     for stream in [&mut in_us, &mut in_eu] {
@@ -422,11 +406,11 @@ async fn a_watcher_continues_only_once_no_region_is_below_level_4() {
     cluster.stop().await;
 }
 
-/// A sink of this program resumes from the position of one that has continued.
-async fn resume_without_continuing(sink_program: &Path) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watcher_that_does_not_continue_gets_the_postponed_resets() {
     let (cluster, us, keys) = start(frequent_cleanup).await;
     put_all(&keys, (0..9).map(|it| (format!("k{it}"), "old"))).await;
-    let mut sink = Sink::start(&program(), &cluster, "copy", Webhook::start().await);
+    let mut sink = Sink::start(&cluster, "copy", Webhook::start().await);
     sink.wait_until_streaming(&cluster, &rows(&us, NAME).await).await;
     let (mut consumer, mut stream) = (Consumer::default(), keys.watch().snapshot().stream());
     consumer.read_snapshot(&mut stream).await;
@@ -448,20 +432,6 @@ async fn resume_without_continuing(sink_program: &Path) {
          done 3, done 4, done 1, done 5, done 6, done 2, done 0"
     );
     assert_eq!(consumer.rows(), data);
-    Sink::start(sink_program, &cluster, "copy", sink.webhook)
-        .wait_until_streaming(&cluster, &data)
-        .await;
+    Sink::start(&cluster, "copy", sink.webhook).wait_until_streaming(&cluster, &data).await;
     cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_that_does_not_continue_gets_the_postponed_resets() {
-    Box::pin(resume_without_continuing(&program())).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of release 0.3 in TOMBOLO_0_3"]
-async fn a_sink_of_release_0_3_gets_the_postponed_resets() {
-    let old = Path::new(&std::env::var_os("TOMBOLO_0_3").unwrap()).canonicalize().unwrap();
-    Box::pin(resume_without_continuing(&old)).await;
 }

@@ -6,7 +6,6 @@ mod commands;
 mod feeds;
 mod nodes;
 mod policies;
-mod python;
 mod regions;
 mod registers;
 mod requests;

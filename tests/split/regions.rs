@@ -240,25 +240,6 @@ async fn encrypted_regions_of_several_nodes_split_twice() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of release 0.3 in TOMBOLO_0_3, which scripts/upgrade-test builds"]
-async fn verify_of_release_0_3_finds_regions_equal_only_when_both_have_split() {
-    let old = std::fs::canonicalize(std::env::var_os("TOMBOLO_0_3").unwrap()).unwrap();
-    let (cluster, us, _) = Cluster::start_pair(SHARDS).await;
-    let verify = || {
-        Invocation::of(&old)
-            .words("ctl verify")
-            .args([cluster.addresses("us"), cluster.addresses("eu")].concat())
-    };
-    put_keys(&cluster, &us, "us-", 1).await;
-    prepare_both(&cluster).await;
-    finish_split(&cluster, "us").await;
-    assert_eq!(verify().words("--timeout 2s").await.code, Some(6));
-    finish_split(&cluster, "eu").await;
-    verify().await.succeeds();
-    cluster.stop().await;
-}
-
 mod slow {
     use super::*;
 

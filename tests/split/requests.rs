@@ -122,11 +122,10 @@ async fn puts_wait_for_no_timer_when_their_shard_is_sealed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_addition_and_a_repeated_commit_over_both_children_return_their_first_results() {
-    // `tests/commits` has the same at level 4, which accepts the new commit.
-    let at_level_3 = |config: &mut Config| tombolo_testing::at_level(config, 3);
-    let cluster = Cluster::start_configured(&[("us", 1)], 1, at_level_3).await;
+    // `tests/commits` has the same with other counters, for which the new commit is accepted.
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
     let client = cluster.client("us").await;
-    client.admin().create_namespace("counts", pb::Rule::Counter).await.unwrap();
+    client.admin().create_namespace("counts", pb::Rule::Bounded).await.unwrap();
     let (counts, keys) = (client.namespace("counts"), [3, 6].map(|it| key_in(&cluster, it)));
     let [left, right] = [keys[0].as_str(), keys[1].as_str()];
     let commit = |id| {

@@ -1,6 +1,6 @@
 //! The snapshots that watchers and sinks get when their shards split.
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use futures::TryStreamExt as _;
 use rustix::process::Signal;
@@ -13,11 +13,10 @@ use tombolo_client::{
 use tombolo_core::ShardId;
 use tombolo_proto::v1::watch_service_client::WatchServiceClient;
 use tombolo_testing::{
-    Cluster, Invocation, Process, SplitStep, channel, frequent_cleanup, in_time, program, values,
-    wait_until, wait_until_no_tombstones,
+    Cluster, Process, SplitStep, channel, frequent_cleanup, in_time, values, wait_until,
+    wait_until_no_tombstones,
 };
 
-use super::python::released_python;
 use crate::values::sink::harness::{self, Webhook, create, key_of, status};
 
 type Rows = BTreeMap<String, String>;
@@ -80,24 +79,18 @@ pub(super) struct Sink {
 }
 
 impl Sink {
-    pub(super) fn start(
-        program: &Path,
-        cluster: &Cluster,
-        name: &'static str,
-        webhook: Webhook,
-    ) -> Self {
-        Self::start_at(program, &cluster.addresses("us")[0], name, webhook, "")
+    pub(super) fn start(cluster: &Cluster, name: &'static str, webhook: Webhook) -> Self {
+        Self::start_at(&cluster.addresses("us")[0], name, webhook, "")
     }
 
     pub(super) fn start_at(
-        program: &Path,
         endpoint: &str,
         name: &'static str,
         webhook: Webhook,
         more: &str,
     ) -> Self {
         let line = format!("sink run {name} -n default --webhook {} {more}", webhook.url);
-        let process = Invocation::of(program).words(&line).at(endpoint).spawn();
+        let process = tombolo_testing::tombolo(&line).at(endpoint).spawn();
         Self { name, webhook, process }
     }
 
@@ -136,14 +129,14 @@ impl Sink {
 }
 
 /// Doubles twice while keys are deleted. `watch` continues a watcher's copy, and returns it.
-async fn follow_two_doublings(sinks: &Path, mut watch: impl AsyncFnMut(&Cluster) -> Value) {
+async fn follow_two_doublings(mut watch: impl AsyncFnMut(&Cluster) -> Value) {
     let cluster = Cluster::start_configured(&[("us", 1)], 1, frequent_cleanup).await;
     cluster.wait_for_placement("us").await;
     let us = cluster.client("us").await;
     create(&[&us], "sinks", Rule::Lww).await;
     let keys = us.namespace("default");
     (0..30).fold(keys.commit(), |all, it| all.put(format!("k{it}"), "old")).await.unwrap();
-    let start = async |name| Sink::start(sinks, &cluster, name, Webhook::start().await);
+    let start = async |name| Sink::start(&cluster, name, Webhook::start().await);
     let (mut stopped, running) = (start("stopped").await, start("running").await);
     let before = rows(&us, "default").await;
     for sink in [&stopped, &running] {
@@ -173,7 +166,7 @@ async fn follow_two_doublings(sinks: &Path, mut watch: impl AsyncFnMut(&Cluster)
 
     let after = rows(&us, "default").await;
     assert_eq!(watch(&cluster).await, json!(after));
-    let resumed = Sink::start(sinks, &cluster, "stopped", stopped.webhook);
+    let resumed = Sink::start(&cluster, "stopped", stopped.webhook);
     for sink in [resumed, running, during, start("after").await] {
         sink.wait_until_streaming(&cluster, &after).await;
     }
@@ -183,7 +176,7 @@ async fn follow_two_doublings(sinks: &Path, mut watch: impl AsyncFnMut(&Cluster)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sinks_and_a_stopped_watcher_end_equal_to_the_data_after_two_doublings() {
     let (mut consumer, mut token) = (Consumer::default(), None);
-    Box::pin(follow_two_doublings(&program(), async |cluster| {
+    Box::pin(follow_two_doublings(async |cluster| {
         let watch = cluster.client("us").await.namespace("default").watch().reset_at_splits();
         let mut stream = match token.take() {
             Some(token) => watch.resume(token).stream(),
@@ -199,18 +192,6 @@ async fn sinks_and_a_stopped_watcher_end_equal_to_the_data_after_two_doublings()
         "reset 0, reset 1, reset 2, reset 3, reset 4, reset 5, reset 6, \
          done 3, done 4, done 1, done 5, done 6, done 2, done 0"
     );
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of release 0.3 in TOMBOLO_0_3, and `scripts/lib/test-python setup`"]
-async fn sinks_and_a_python_watcher_of_release_0_3_end_equal_to_the_data_after_two_doublings() {
-    let old = Path::new(&std::env::var_os("TOMBOLO_0_3").unwrap()).canonicalize().unwrap();
-    let files = TempDir::new().unwrap();
-    Box::pin(follow_two_doublings(&old, async |cluster| {
-        let watcher = released_python("watcher.py", files.path()).await;
-        watcher.arg(&cluster.addresses("us")[0]).arg(files.path().join("copy")).await.json()
-    }))
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -343,7 +324,7 @@ mod slow {
         old.command("us", "backup create").arg(place.path()).await.reports();
         old.split(2).await;
         us.namespace("default").put("lost", "v").await.unwrap();
-        let mut sink = Sink::start(&program(), &old, "copy", Webhook::start().await);
+        let mut sink = Sink::start(&old, "copy", Webhook::start().await);
         sink.wait_until_streaming(&old, &rows(&us, "default").await).await;
         sink.process.end_with(Signal::TERM).await.succeeds();
         let mut record: Value = serde_json::from_str(&rows(&us, "sinks").await["copy"]).unwrap();
@@ -353,7 +334,7 @@ mod slow {
         new.command("us", "backup restore").arg(place.path()).await.reports();
         new.wait_ready().await;
         let us = new.client("us").await;
-        let sink = Sink::start(&program(), &new, "copy", sink.webhook);
+        let sink = Sink::start(&new, "copy", sink.webhook);
         sink.wait_until_streaming(&new, &[("kept".into(), "v".into())].into()).await;
 
         // What is left of an encrypted position whose key is gone.
@@ -366,7 +347,7 @@ mod slow {
         }
         record["report"]["receiverHash"] = json!("");
         us.namespace("sinks").put("finer", record.to_string()).await.unwrap();
-        let finer = Sink::start(&program(), &new, "finer", Webhook::start().await);
+        let finer = Sink::start(&new, "finer", Webhook::start().await);
         finer.webhook.wait_for_count("snapshot_completed", 3).await;
         new.stop().await;
     }

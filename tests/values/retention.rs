@@ -3,13 +3,10 @@
 use std::time::{Duration, SystemTime};
 
 use futures::StreamExt as _;
-use tombolo_client::{
-    Client, ClientConfig, Error, Keyspace, Operations, PolicyRefusal, RegionEndpoints, Resolution,
-};
+use tombolo_client::{Error, Keyspace, Operations, PolicyRefusal, Resolution};
 use tombolo_proto::v1 as pb;
 use tombolo_testing::{
-    Cluster, Invocation, TIMEOUT, TestNode, at_level_1, free_address, metric, no_cleanup,
-    wait_for_namespace, wait_until,
+    Invocation, TIMEOUT, metric, no_cleanup, wait_for_namespace, wait_until,
     world::{World, held_by, held_by_all, with_home},
 };
 
@@ -241,34 +238,6 @@ async fn a_full_quota_blocks_neither_repair_nor_removals_nor_a_held_lock() {
     assert!(ttl_of(&keys, "lock@us").await <= Some(MINUTE), "not the `default_ttl`");
     lock.release().await.unwrap();
     world.stop().await;
-}
-
-/// A node of the previous release would ignore the deadline.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_checks_the_release_level_of_the_region_that_gets_a_deadline() {
-    let prepare = async |nodes: &mut [TestNode]| at_level_1(&nodes[0].config);
-    let cluster = Cluster::start_prepared(&[("eu", 1)], 1, prepare).await;
-    let eu = cluster.client("eu").await;
-    eu.admin().create_namespace("hits", pb::Rule::Counter).await.unwrap();
-    wait_for_namespace(&eu, "hits").await;
-    let regions = vec![
-        RegionEndpoints::new("us", [free_address()]),
-        RegionEndpoints::new("eu", cluster.addresses("eu")),
-    ];
-    let config = ClientConfig { regions, ..ClientConfig::default() };
-    let hits = Client::connect(config).await.unwrap().namespace("hits");
-    let add = || Operations::new().add(1).ttl(HOUR);
-
-    let error = refusal(hits.mutate("k", add()).await, "UPGRADE_NEEDED");
-    assert!(error.to_string().contains("region `eu`"), "{error}");
-    refusal(eu.namespace("hits").commit().mutate("k", add()).await, "UPGRADE_NEEDED");
-    hits.add("k", 1).await.unwrap();
-
-    wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok()).await;
-    wait_until("the level is raised", async || eu.cluster().await.unwrap().level == 6).await;
-    cluster.wait_for_newest_level().await;
-    assert_eq!(hits.mutate("k", add()).await.unwrap().sum, Some(2));
-    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -120,20 +120,6 @@ fn a_large_region_begins_without_its_late_nodes_and_with_no_replica_to_drop() {
     cluster.finish();
 }
 
-/// The directories are those of an upgraded node. Node 1 creates the groups.
-#[test]
-fn a_large_region_with_an_older_directory_begins_with_all_shards_on_all_nodes() {
-    for older in ["us-1", "us-4"] {
-        let mut cluster = Cluster::spawn_nodes(seed(), Shape { nodes: 6, shards: 2, ..ZONED });
-        std::fs::create_dir(cluster.path(&format!("{older}/data"))).unwrap();
-        std::fs::write(cluster.path(&format!("{older}/data/first-level")), "3\n").unwrap();
-        cluster.wait_until_healthy();
-        write(&mut cluster, "key");
-        assert_eq!(opened_replicas(&cluster), 5, "{older} has opened its own at its start");
-        cluster.finish();
-    }
-}
-
 mod slow {
     use super::*;
 

@@ -6,7 +6,7 @@ use tombolo_client::{
 };
 use tombolo_proto::v1::conflict_service_client::ConflictServiceClient;
 use tombolo_testing::{
-    Cluster, US_AND_EU, at_level_1, channel, wait_until,
+    Cluster, US_AND_EU, channel, wait_until,
     world::{SHARDS, World, held_by, reason, with_home},
 };
 
@@ -115,24 +115,6 @@ async fn marks_survive_leader_changes_and_restarts_and_reach_other_regions() {
         history.writes.len() == 2 && history.unreachable == ["shard 0"]
     })
     .await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reviews_wait_for_release_level_2_and_restores_do_not() {
-    let cluster = Cluster::start_configured(&US_AND_EU, 1, |config| at_level_1(config)).await;
-    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-    write_conflicting(&us, &eu, "default", &["a"]).await;
-    let id = listed(&us, "default", ReviewFilter::Unreviewed).await.remove(0).id;
-    let conflicts = us.conflicts("default");
-    assert_eq!(conflicts.review(&id).await.unwrap_err().reason(), Some("UPGRADE_NEEDED"));
-    conflicts.restore(&id, conflicts.get(&id).await.unwrap().context).await.unwrap();
-    assert_eq!(listed(&us, "default", ReviewFilter::Reviewed).await, []);
-
-    // The other region need not follow.
-    us.admin().finish_upgrade().await.unwrap();
-    wait_until("a review is accepted", async || conflicts.review(&id).await.is_ok()).await;
-    assert_eq!(listed(&us, "default", ReviewFilter::Unreviewed).await, []);
     cluster.stop().await;
 }
 

@@ -8,7 +8,7 @@ use std::{
 use tombolo_client::Client;
 use tombolo_proto::v1::namespace_service_client::NamespaceServiceClient;
 use tombolo_testing::{
-    Invocation, SMALL_FILES, connect,
+    connect,
     world::{held_by, wait_until_no_differences, with_home},
 };
 
@@ -147,27 +147,6 @@ mod slow {
     async fn a_moving_home_and_a_stock_stay_correct_while_replicas_move() {
         let cluster = Cluster::start_configured(&EU_AND_US, SHARDS, configure).await;
         Box::pin(assert_correct_while_all_moves(&cluster)).await;
-        cluster.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs the program of release 0.3 in TOMBOLO_0_3, which scripts/upgrade-test builds"]
-    async fn they_stay_correct_beside_a_region_of_release_0_3() {
-        let program = std::env::var_os("TOMBOLO_0_3").expect("TOMBOLO_0_3 is set");
-        let prepare = async |nodes: &mut [TestNode]| {
-            nodes.iter_mut().for_each(|node| configure(&mut node.config));
-            nodes[4].starts_later = true;
-        };
-        let cluster = Cluster::start_prepared(&EU_AND_US, SHARDS, prepare).await;
-        let dir = &cluster.nodes[4].config.data_dir;
-        let file = dir.with_extension("toml");
-        let mut config: toml::Table = std::fs::read_to_string(&file).unwrap().parse().unwrap();
-        config.remove("placement");
-        std::fs::write(&file, config.to_string()).unwrap();
-        let server = Invocation::of(program).words("server --config").arg(file);
-        let server = server.arg("--data-dir").arg(dir).args(SMALL_FILES).spawn();
-        Box::pin(assert_correct_while_all_moves(&cluster)).await;
-        drop(server);
         cluster.stop().await;
     }
 }

@@ -9,8 +9,8 @@ use tombolo_core::{
 };
 use tombolo_proto::v1::Membership;
 use tombolo_testing::{
-    Cluster, TestNode, US_AND_EU, at_level, free_address, values, wait_for_keys,
-    wait_for_membership, wait_for_namespace, wait_until,
+    Cluster, TestNode, US_AND_EU, free_address, values, wait_for_keys, wait_for_membership,
+    wait_for_namespace, wait_until,
     world::{SHARDS, World},
 };
 
@@ -90,8 +90,8 @@ async fn a_name_that_two_homes_created_is_reported_until_it_is_created_again() {
 }
 
 /// eu has `blog`. us is cut off, runs on an older disk image, and has given that number to `payroll`.
-async fn diverge(level: u32) -> World {
-    let mut world = World::start_with(&US_AND_EU, |config| at_level(config, level)).await;
+async fn diverge() -> World {
+    let mut world = World::start_with(&US_AND_EU, |_| {}).await;
     let eu = world.client("eu");
     create(&eu, "earlier").await;
     let image = world.cluster.node("us").stop_and_back_up().await;
@@ -115,7 +115,7 @@ async fn assert_only_public(world: &World, region: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_carries_nothing_between_two_namespaces_with_one_number() {
-    let mut world = diverge(3).await;
+    let mut world = diverge().await;
     // us cannot call eu, so it never learns the age of its disks.
     let node = world.cluster.node("us");
     node.stop().await;
@@ -133,19 +133,17 @@ async fn a_link_carries_nothing_between_two_namespaces_with_one_number() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recovery_sets_aside_a_namespace_whose_number_the_cluster_has_used() {
-    for level in [3, 1] {
-        let mut world = diverge(level).await;
-        let (us, eu) = (world.client("us"), world.client("eu"));
-        eu.admin().recover_region("us").await.unwrap();
-        world.cluster.node("eu").wait_for_passes("membership", 1).await;
-        world.heal();
-        wait_for_membership(&eu, "us", Membership::Active).await;
-        assert_only_public(&world, "us").await;
-        assert_only_public(&world, "eu").await;
-        let reviews = us.admin().list_reviews(None, 0).await.unwrap().reviews;
-        assert_eq!(reviews.iter().filter(|it| it.data == "secret").count(), usize::from(SHARDS));
-        fill(&us, "blog", "later").await;
-        wait_for_keys(&eu, "blog", 2 * usize::from(SHARDS)).await;
-        world.stop().await;
-    }
+    let mut world = diverge().await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    eu.admin().recover_region("us").await.unwrap();
+    world.cluster.node("eu").wait_for_passes("membership", 1).await;
+    world.heal();
+    wait_for_membership(&eu, "us", Membership::Active).await;
+    assert_only_public(&world, "us").await;
+    assert_only_public(&world, "eu").await;
+    let reviews = us.admin().list_reviews(None, 0).await.unwrap().reviews;
+    assert_eq!(reviews.iter().filter(|it| it.data == "secret").count(), usize::from(SHARDS));
+    fill(&us, "blog", "later").await;
+    wait_for_keys(&eu, "blog", 2 * usize::from(SHARDS)).await;
+    world.stop().await;
 }

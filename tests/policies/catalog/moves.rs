@@ -2,7 +2,7 @@
 
 use tombolo_proto::v1::{self as pb, Membership};
 use tombolo_testing::{
-    US_AND_EU, at_level, has_membership, wait_for_membership, wait_for_namespace, wait_until,
+    has_membership, wait_for_membership, wait_for_namespace, wait_until,
     world::{World, held_by, held_by_all},
 };
 
@@ -91,16 +91,5 @@ async fn a_forced_move_keeps_what_any_region_has_and_sets_the_rest_aside() {
     // The fenced home may have added a region with this number, in incarnation 1.
     let added = eu.admin().add_region("sa", 4, vec![tombolo_testing::free_address()]).await;
     assert!(added.unwrap().unwrap().incarnation > 1);
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn below_level_3_only_the_setting_moves_the_home() {
-    let mut world = World::start_with(&US_AND_EU, |config| at_level(config, 2)).await;
-    world.cluster.command("eu", MOVE).args(["--force", "--yes"]).await.fails(4, "UPGRADE_NEEDED");
-    assert!(has_membership(&world.client("eu"), "us", Membership::Active).await);
-    let before = create(&world.client("us"), "before").await;
-    configure(&mut world, "us", "eu").await;
-    assert!(before < create(&configure(&mut world, "eu", "eu").await, "after").await);
     world.stop().await;
 }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use futures::{Stream, StreamExt, stream};
+use prost::Message as _;
 use tombolo_core::{
     Actor, Change, Dot, HybridTime, NamespaceId, RegionId, ShardId, VersionVector,
     branch::Branch,
@@ -22,6 +23,7 @@ use tombolo_proto::{
     },
     v1 as pb,
 };
+use tombolo_replication::Decompressor;
 use tombolo_testing::{
     TIMEOUT, metric, values, wait_until,
     world::{SHARDS, World, held_by, marker},
@@ -148,9 +150,16 @@ async fn both_sides_refuse_a_peer_that_is_no_holder() {
     let requests = stream::iter(requests.map(|body| link::PullRequest { body: Some(body) }));
     let mut replies = client.pull(requests.chain(stream::pending())).await.unwrap().into_inner();
     let (mut has_data, mut has_report) = (false, false);
+    let mut decompressor = Decompressor::default();
     let read = async {
         while !(has_data && has_report) {
-            let (namespace, seen) = match replies.message().await.unwrap().unwrap().body.unwrap() {
+            let mut body = replies.message().await.unwrap().unwrap().body.unwrap();
+            if let pull_response::Body::Part(part) = &body {
+                assert!(!part.more, "the messages are small");
+                let message = decompressor.decompress(part).unwrap();
+                body = link::PullResponse::decode(&message[..]).unwrap().body.unwrap();
+            }
+            let (namespace, seen) = match body {
                 pull_response::Body::Opened(_) => continue,
                 other @ (pull_response::Body::Part(_) | pull_response::Body::Confirmations(_)) => {
                     panic!("it was not requested: {other:?}")

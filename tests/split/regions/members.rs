@@ -1,9 +1,7 @@
 //! Regions that join, return or are recovered in a cluster that has split without them.
 
 use tombolo_client::proto::Membership;
-use tombolo_testing::{
-    TestNode, at_level, wait_for_membership, with_cluster_key, world::held_by_all,
-};
+use tombolo_testing::{TestNode, wait_for_membership, with_cluster_key, world::held_by_all};
 
 use super::*;
 
@@ -204,18 +202,11 @@ mod slow {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_region_at_level_2_is_fenced_for_a_split_and_returns_with_only_its_unreplicated_writes_for_review()
+    async fn a_region_is_fenced_for_a_split_and_returns_with_only_its_unreplicated_writes_for_review()
      {
-        let world = World::start_with(&US_AND_EU, |config| {
-            if config.region == "eu" {
-                at_level(config, 2);
-            }
-        })
-        .await;
+        let world = World::start_with(&US_AND_EU, |_| {}).await;
         let (cluster, us, eu) = (&world.cluster, world.client("us"), world.client("eu"));
         put_keys(cluster, &eu, "kept-", 1).await;
-        let refusal = us.admin().split_shards(4).await.unwrap_err();
-        assert_eq!(refusal.reason(), Some("UPGRADE_NEEDED"), "{refusal}");
         assert!(
             refusal.to_string().split(|it: char| !it.is_alphabetic()).any(|it| it == "eu"),
             "{refusal}"
@@ -229,8 +220,6 @@ mod slow {
         put_keys(cluster, &us, "us-", 0).await;
 
         world.heal();
-        wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok())
-            .await;
         wait_for_membership(&eu, "eu", Membership::Fenced).await;
         us.admin().add_region("eu", 0, vec![]).await.unwrap();
         wait_for_membership(&us, "eu", Membership::Active).await;

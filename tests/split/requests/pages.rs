@@ -1,19 +1,15 @@
 //! Lists that a split interrupts return each row once.
 
-use std::process::Stdio;
-
 use bytes::Bytes;
-use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tombolo::config::Config;
 use tombolo_proto::v1::{self as pb, conflict_service_client::ConflictServiceClient};
 use tombolo_testing::{
-    Cluster, Invocation, US_AND_EU, channel, in_time, wait_until_equal,
+    Cluster, US_AND_EU, channel, wait_until_equal,
     world::{World, held_by_all, reason, with_home},
 };
 use tonic::{Streaming, transport::Endpoint};
 
 use super::{Kv, fixed_leaders};
-use crate::split::python::released_python;
 
 /// Adds the keys of a stream, and returns its last page token.
 async fn read(mut stream: Streaming<pb::ScanResponse>, keys: &mut Vec<Bytes>) -> Bytes {
@@ -63,44 +59,6 @@ async fn a_split_ends_open_scans_and_page_tokens_continue_in_the_children() {
         }
         assert_eq!(reason(&next.unwrap_err()), "NO_LEADER");
         read(kv.scan(rest).await.unwrap().into_inner(), &mut found).await;
-        assert_eq!(found, keys);
-    }
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of release 0.3 in TOMBOLO_0_3, and `scripts/lib/test-python setup`"]
-async fn scans_of_release_0_3_continue_across_a_seal() {
-    let (cluster, source) = (Cluster::start(&[("us", 1)], 2).await, tempfile::tempdir().unwrap());
-    let (default, address) =
-        (cluster.client("us").await.namespace("default"), &cluster.addresses("us")[0]);
-    // More than the buffers between the server and the test can take.
-    let mut keys = Vec::from_iter((100..500).map(|it| format!("key-{it}")));
-    for key in &keys {
-        default.put(key, "v".repeat(128 << 10)).await.unwrap();
-    }
-    let python = released_python("requests/scan.py", source.path()).await.arg(address);
-    let program = Invocation::of(std::env::var_os("TOMBOLO_0_3").unwrap());
-    let mut scans = Vec::new();
-    for client in [python, program.words("scan -o jsonl --timeout 5m").at(address)] {
-        let mut process = client.into_command().stdout(Stdio::piped()).spawn().unwrap();
-        let mut output = BufReader::new(process.stdout.take().unwrap());
-        in_time("a scan has begun", output.fill_buf()).await.unwrap();
-        scans.push((process, output.lines()));
-    }
-
-    cluster.split(4).await;
-    // Only a scan that has left the snapshots of the parents finds it.
-    default.put("last", "v").await.unwrap();
-
-    keys.push("last".to_owned());
-    for (mut process, mut lines) in scans {
-        let mut found = Vec::new();
-        while let Some(line) = in_time("the next row", lines.next_line()).await.unwrap() {
-            let row: serde_json::Value = serde_json::from_str(&line).unwrap();
-            found.push(row["key"].as_str().unwrap().to_owned());
-        }
-        assert!(process.wait().await.unwrap().success());
         assert_eq!(found, keys);
     }
     cluster.stop().await;

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use tombolo_client::{Keyspace, Operations, TouchOutcome};
 use tombolo_testing::{
-    Cluster, TestNode, at_level, no_cleanup, tombolo, wait_for_namespace, wait_until,
+    Cluster, no_cleanup, tombolo, wait_for_namespace, wait_until,
     world::{SHARDS, World, held_by_all},
 };
 
@@ -124,9 +124,8 @@ async fn a_policy_gives_documents_a_default_and_a_maximum() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn documents_and_counters_without_a_policy_expire_after_the_upgrade() {
-    let prepare = async |nodes: &mut [TestNode]| at_level(&nodes[0].config, 2);
-    let cluster = Cluster::start_prepared(&[("us", 1)], SHARDS, prepare).await;
+async fn documents_and_counters_without_a_policy_expire() {
+    let cluster = Cluster::start(&[("us", 1)], SHARDS).await;
     let us = cluster.client("us").await;
     for (name, rule) in [(NAME, pb::Rule::Json), ("hits", pb::Rule::Counter)] {
         us.admin().create_namespace(name, rule).await.unwrap();
@@ -136,15 +135,7 @@ async fn documents_and_counters_without_a_policy_expire_after_the_upgrade() {
     let hit = |key, ttl| hits.add(key, 1).ttl(ttl);
     let (rule, policy) = (pb::Rule::Json.into(), Some(with_default_ttl()));
     let sessions = pb::Namespace { name: "sessions".into(), rule, policy, ..Default::default() };
-    assert_refused(keys.put("k", "{}").ttl(HOUR).await, "UPGRADE_NEEDED", "level 3");
-    assert_refused(hit("k", HOUR).await, "UPGRADE_NEEDED", "level 3");
-    assert_refused(us.admin().create(sessions.clone(), 0).await, "UPGRADE_NEEDED", "level 3");
-    // At this level, a put writes nothing for an unchanged field.
-    let first = keys.put("k", r#"{"a":1}"#).await.unwrap().dot;
-    assert_eq!(keys.put("k", r#"{"a":1}"#).await.unwrap().dot.seq, first.seq + 1);
-
-    wait_until("the upgrade is finished", async || us.admin().finish_upgrade().await.is_ok()).await;
-    cluster.wait_for_newest_level().await;
+    keys.put("k", r#"{"a":1}"#).await.unwrap();
     us.admin().create(sessions, 0).await.unwrap();
     keys.touch("k", HOUR).await.unwrap();
     hit("k", HOUR).await.unwrap();

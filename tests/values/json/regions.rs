@@ -1,13 +1,9 @@
-//! Documents in regions that copy them later, or that have an earlier release level.
+//! Documents in regions that copy them later.
 
 use tombolo_client::ConflictFilter;
-use tombolo_proto::v1 as pb;
-use tombolo_testing::{
-    Cluster, TestNode, US_AND_EU, at_level_1, wait_until, wait_until_no_tombstones,
-    world::{SHARDS, held_by},
-};
+use tombolo_testing::{wait_until_no_tombstones, world::held_by};
 
-use super::{NAME, assert_refused, get, start, wait_for};
+use super::{NAME, get, start, wait_for};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_holder_copies_merged_documents_and_their_lost_values() {
@@ -44,23 +40,4 @@ async fn a_new_holder_copies_merged_documents_and_their_lost_values() {
     ap.delete("replaced").ack_regions(2).await.unwrap();
     assert_eq!(get(&eu, "replaced").await, "");
     world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_rule_is_refused_until_every_region_is_upgraded() {
-    let prepare = async |nodes: &mut [TestNode]| at_level_1(&nodes[1].config);
-    let cluster = Cluster::start_prepared(&US_AND_EU, SHARDS, prepare).await;
-    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-    let rule = pb::Rule::Json.into();
-    let namespace = || pb::Namespace { name: NAME.into(), rule, ..Default::default() };
-    let create = [us.admin(), eu.admin()].map(async |admin| admin.create(namespace(), 0).await);
-    for created in futures::future::join_all(create).await {
-        assert_refused(created, "UPGRADE_NEEDED", "eu");
-    }
-    wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok()).await;
-    // The last report of eu has the earlier level, as that of a new region before its first roster.
-    us.admin().create(namespace(), 0).await.unwrap();
-    us.namespace(NAME).patch("k", r#"{"a":1}"#).ack_regions(1).await.unwrap();
-    assert_eq!(get(&eu.namespace(NAME), "k").await, r#"{"a":1}"#);
-    cluster.stop().await;
 }

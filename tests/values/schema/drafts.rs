@@ -1,7 +1,7 @@
-//! The schemas that need release level 3.
+//! Large schemas, and those of other drafts.
 
 use serde_json::json;
-use tombolo_testing::{Cluster, TestNode, at_level, world::SHARDS};
+use tombolo_testing::{Cluster, world::SHARDS};
 
 use super::*;
 
@@ -24,27 +24,14 @@ pub(super) fn large_schema() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_kind_of_schema_waits_for_the_upgrade_of_all_regions_and_then_checks_patches() {
-    let prepare =
-        async |nodes: &mut [TestNode]| nodes.iter().for_each(|it| at_level(&it.config, 2));
-    let cluster = Cluster::start_prepared(&US_AND_EU, SHARDS, prepare).await;
-    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-    let create = async |text: &str| {
-        let (rule, policy) = (pb::Rule::Json.into(), Some(with_schema(held_by_all(), text)));
-        let orders = pb::Namespace { name: "orders".into(), rule, policy, ..Default::default() };
-        us.admin().create(orders, 1).await
-    };
-    let refused = create(r#"{"x-enforce-formats": true}"#).await.unwrap_err();
-    assert!(refused.to_string().contains("needs release level 3"), "{refused}");
-    wait_until("the regions know their levels", async || create(LOOSE).await.is_ok()).await;
+async fn a_large_schema_of_draft_7_checks_patches() {
+    let (cluster, us, eu) = Cluster::start_pair(SHARDS).await;
+    let policy = Some(with_schema(held_by_all(), LOOSE));
+    let rule = pb::Rule::Json.into();
+    let orders = pb::Namespace { name: "orders".into(), rule, policy, ..Default::default() };
+    us.admin().create(orders, 1).await.unwrap();
 
     let request = update("orders", with_schema(held_by_all(), &large_schema()), &[]);
-    for region in [&eu, &us] {
-        let refused = eu.admin().update_namespace(request.clone()).await.unwrap_err();
-        assert_eq!(refused.reason(), Some("UPGRADE_NEEDED"), "{refused}");
-        wait_until("it is upgraded", async || region.admin().finish_upgrade().await.is_ok()).await;
-    }
-    cluster.wait_for_newest_level().await;
     let reply = eu.admin().update_namespace(request.clone()).await.unwrap();
     assert!(reply.changed && reply.plan.unwrap().warnings.is_empty());
     assert!(!eu.admin().update_namespace(request).await.unwrap().changed);

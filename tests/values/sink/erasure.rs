@@ -7,7 +7,7 @@ use tombolo_testing::{
     world::{World, held_by, held_by_all, marker},
 };
 
-use super::harness::{Sink, Webhook, create};
+use super::harness::{Sink, Webhook, create, plain_record};
 
 /// A sink in eu is killed during its snapshot. Returns the text that all keys contain.
 async fn interrupt_snapshot(world: &World, webhook: &Webhook) -> String {
@@ -82,15 +82,12 @@ async fn another_holder_resumes_the_snapshot_of_a_lost_region() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_position_of_level_2_is_continued_and_named_until_its_namespace_is_replaced() {
-    let at_level_2 = |config: &mut _| tombolo_testing::at_level(config, 2);
-    let world = World::start_with(&[("us", 1), ("eu", 1)], at_level_2).await;
+async fn a_plain_position_is_continued_and_named_until_its_namespace_is_replaced() {
+    let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
     let (eu, webhook) = (world.client("eu"), Webhook::start().await);
     let marker = interrupt_snapshot(&world, &webhook).await;
-    for region in ["us", "eu"] {
-        world.cluster.command(region, "ctl upgrade finish").await.succeeds();
-    }
-    world.cluster.wait_for_newest_level().await;
+    let record = plain_record(&eu, "people").await.to_string();
+    eu.namespace("sinks").put("people", record).ack_regions(1).await.unwrap();
     let endpoint = &world.cluster.addresses("eu")[0];
     let sink = Sink::of("people", endpoint, &webhook, "--instance a");
     sink.wait_for_log("the snapshot is delivered").await;

@@ -6,6 +6,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
+use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use axum::{
     Router,
     body::Bytes,
@@ -20,6 +21,7 @@ use tombolo_client::{
     Client,
     proto::{KeepChangesRequest, Rule, WatchRequest},
 };
+use tombolo_json::unbase64;
 use tombolo_testing::{tombolo, wait_for_namespace, wait_until};
 
 /// In the path of the webhook's URL.
@@ -202,4 +204,24 @@ pub(crate) fn file(dir: &tempfile::TempDir, name: &str, text: &str) -> String {
     let path: PathBuf = dir.path().join(name);
     std::fs::write(&path, text).unwrap();
     path.display().to_string()
+}
+
+/// The record of the sink that delivers `namespace`, as old releases have stored it: with its position in plain text.
+pub(crate) async fn plain_record(client: &Client, namespace: &str) -> Value {
+    let decrypt = |key: &[u8], text: &Value| {
+        let bytes = unbase64(text.as_str().unwrap()).unwrap();
+        let (nonce, data) = bytes.split_first_chunk::<NONCE_LEN>().unwrap();
+        let key = RandomizedNonceKey::new(&AES_256_GCM, key).unwrap();
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        key.open_in_place(nonce, Aad::empty(), &mut data.to_vec()).unwrap().to_vec()
+    };
+    let stored = client.namespace("sinks").get(namespace).await.unwrap();
+    let mut record: serde_json::Map<_, _> =
+        serde_json::from_slice(stored.value().unwrap()).unwrap();
+    let sealed = record.remove("sealed").unwrap();
+    record.remove("plain_in");
+    let holder = client.admin().sealing_keys(namespace, Bytes::new()).await.unwrap().remove(0);
+    let key = decrypt(&holder.secret, &sealed["keys"][&holder.region]);
+    record["position"] = serde_json::from_slice(&decrypt(&key, &sealed["position"])).unwrap();
+    record.into()
 }

@@ -4,20 +4,19 @@ use std::{collections::BTreeSet, ops::Range};
 
 use serde_json::{Value, json};
 use tombolo_client::{Keyspace, Operations, proto::Rule};
-use tombolo_testing::{Cluster, at_level, wait_until, with_links_paused};
+use tombolo_testing::{Cluster, wait_until, with_links_paused};
 
-use super::harness::{Sink, Webhook, create};
+use super::harness::{Sink, Webhook, create, plain_record};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resumed_snapshot_repeats_a_value_that_spans_two_pages_and_deletes_only_absent_keys() {
-    // Only at level 2 does the test's change of the position count; later, it is sealed.
-    for level in [2, 3] {
-        resume_snapshot(level).await;
+    for is_plain in [true, false] {
+        resume_snapshot(is_plain).await;
     }
 }
 
-async fn resume_snapshot(level: u32) {
-    let cluster = Cluster::start_configured(&[("us", 1)], 1, |it| at_level(it, level)).await;
+async fn resume_snapshot(is_plain: bool) {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
     let (us, endpoint) = (cluster.client("us").await, &cluster.addresses("us")[0]);
     create(&[&us], "sinks", Rule::Lww).await;
     create(&[&us], "tags", Rule::Set).await;
@@ -37,12 +36,12 @@ async fn resume_snapshot(level: u32) {
         tags.mutate(key, Operations::new().remove("56")).await.unwrap();
     }
     tags.delete("k12").await.unwrap();
-    // Like a key that is deleted, and written again after the resumed snapshot has passed it.
-    let (state, in_base64) = (us.namespace("sinks"), json!("azAw"));
-    let stored = state.get("tags").await.unwrap();
-    let mut record: Value = serde_json::from_slice(stored.value().unwrap()).unwrap();
-    record["position"]["shards"]["0"]["ahead"].as_array_mut().unwrap().push(in_base64);
-    state.put("tags", record.to_string()).await.unwrap();
+    if is_plain {
+        // Like a key that is deleted, and written again after the resumed snapshot has passed it.
+        let mut record = plain_record(&us, "tags").await;
+        record["position"]["shards"]["0"]["ahead"].as_array_mut().unwrap().push(json!("azAw"));
+        us.namespace("sinks").put("tags", record.to_string()).await.unwrap();
+    }
 
     webhook.inbox().unconfirmed_after = None;
     let sink = Sink::of("tags", endpoint, &webhook, "--instance a");
