@@ -11,19 +11,15 @@ use serde_json::{Value, json};
 use tombolo_jepsen_history::History;
 
 /// Checks every document of a history, which must contain the final contents of all `nodes`.
-///
-/// If the cluster `is_outdated`, it has begun below release level 3, where a put that meets a deletion keeps only the
-/// fields that it has changed.
 #[must_use]
-pub fn check_documents(history: &History, nodes: &[String], is_outdated: bool) -> Report {
+pub fn check_documents(history: &History, nodes: &[String]) -> Report {
     let (mut report, mut merged) = (Report::default(), 0);
     for (key, ops) in &by_key(history, &mut report) {
         let finals: Vec<&Op> = ops.iter().filter(|op| op.f == "final").collect();
         check_finals(key, &finals, nodes, &mut report);
         for read in ops.iter().filter(|op| is_read(op)) {
             let of_writes = writes(ops).filter_map(|write| check_write(write, read, ops));
-            for (kind, problem) in check_parts(read, ops, is_outdated).into_iter().chain(of_writes)
-            {
+            for (kind, problem) in check_parts(read, ops).into_iter().chain(of_writes) {
                 report.add_finding(kind, format!("{} {problem}: {}", read.place(), read.output));
             }
             merged +=
@@ -48,7 +44,7 @@ fn has(read: &Op, write: &Op) -> bool {
 }
 
 /// A document consists of whole writes, and of nothing else.
-fn check_parts(read: &Op, ops: &[Op], is_outdated: bool) -> Option<(FindingKind, String)> {
+fn check_parts(read: &Op, ops: &[Op]) -> Option<(FindingKind, String)> {
     let document = Some(&read.output).filter(|it| !it.is_null())?;
     let parts: Vec<&Op> = writes(ops).filter(|it| has(read, it) && !read.precedes(it)).collect();
     let count = |object: &Value| object.as_object().map_or(0, serde_json::Map::len);
@@ -56,17 +52,8 @@ fn check_parts(read: &Op, ops: &[Op], is_outdated: bool) -> Option<(FindingKind,
     if parts.len() < count(&document["writes"]) || 2 + usize::from(has_base) < count(document) {
         return Some((FindingKind::ThinAir, "has a field that nobody wrote".into()));
     }
-    let has_met_deletion = |put: &Op| {
-        let mut deletions = ops.iter().filter(|it| it.f == "delete" && it.outcome != Outcome::Fail);
-        deletions.any(|it| it.details.region != put.details.region && !read.precedes(it))
-    };
-    let mut puts = parts.iter().filter(|it| it.f == "put");
     let is_whole = parts.iter().any(|it| it.input == document["last"])
-        && if has_base {
-            puts.count() > 0
-        } else {
-            puts.all(|it| is_outdated && has_met_deletion(it))
-        };
+        && has_base == parts.iter().any(|it| it.f == "put");
     (!is_whole).then(|| (FindingKind::TornDocument, "has only a part of a write".into()))
 }
 
@@ -107,17 +94,13 @@ mod tests {
 
     /// The findings if us puts 1 and deletes it, eu puts 2, and then these steps follow.
     fn findings(steps: &[Step], end: Value) -> Vec<FindingKind> {
-        findings_at(false, steps, end)
-    }
-
-    fn findings_at(is_outdated: bool, steps: &[Step], end: Value) -> Vec<FindingKind> {
         let start = [
             ("us", "put", json!(1), Kind::Ok),
             ("us", "delete", Value::Null, Kind::Ok),
             ("eu", "put", json!(2), Kind::Ok),
         ];
         let history = sequence(&[&start[..], steps, &[("us", "final", end, Kind::Ok)]].concat());
-        check_documents(&history, &["us".into()], is_outdated).counts.into_keys().collect()
+        check_documents(&history, &["us".into()]).counts.into_keys().collect()
     }
 
     #[test]
@@ -133,10 +116,9 @@ mod tests {
     #[test]
     fn a_put_that_a_deletion_has_torn_is_found() {
         let changed_fields = json!({ "last": 2, "writes": { "2": 2 } });
-        assert_eq!(findings_at(true, &[], changed_fields.clone()), []);
         let own = [("us", "put", json!(3), Kind::Ok)];
         let torn = json!({ "last": 3, "writes": { "2": 2, "3": 3 } });
-        assert_eq!(findings_at(true, &own, torn), [FindingKind::TornDocument]);
+        assert_eq!(findings(&own, torn), [FindingKind::TornDocument]);
         assert_eq!(findings(&[], changed_fields), [FindingKind::TornDocument]);
         assert!(findings(&[], json!({})).contains(&FindingKind::TornDocument));
     }

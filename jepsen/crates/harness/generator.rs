@@ -29,7 +29,7 @@ use self::commits::Namespace;
 use self::losses::Losses;
 pub(crate) use self::overlaps::Overlaps;
 pub(crate) use self::queries::Queries;
-use self::script::{Action, Kind, Round, install};
+use self::script::{Action, Kind, Round};
 pub(crate) use self::script::{
     Script, action_names, installed_program, plan, with_limited_links, with_undos,
 };
@@ -50,7 +50,6 @@ use rand::rngs::StdRng;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::fs;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -66,8 +65,6 @@ pub(crate) const CLIENTS_TIME_MAX: Duration = Duration::from_secs(80);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bounded counters keep their tombstones for this time, to recognize repeated requests.
 const QUIET_TIME: Duration = Duration::from_secs(600);
-/// Release 0.4 keeps this alarm after a clock is corrected, so only an upgrade ends it.
-const STALE_ALARM: &str = "the timestamps of region";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RESTART_INTERVAL: Duration = Duration::from_millis(500);
 /// Enough for the longest fault.
@@ -98,8 +95,6 @@ struct Actor<'a> {
     node: &'a NodePlan,
     round: Round<'a>,
     rng: StdRng,
-    /// Whether its round has begun at release level 2.
-    is_outdated: bool,
     /// What it has done, and the last refusal of each command.
     notes: Vec<String>,
 }
@@ -134,13 +129,12 @@ pub(crate) async fn perform(
     };
     let rounds = async {
         let started = Instant::now();
-        for (number, round) in script.rounds.iter().enumerate() {
+        for round in &script.rounds {
             ensure!(started.elapsed() < CLIENTS_TIME_MAX, "a round would begin without clients");
-            let is_outdated = script.is_outdated && number == 0;
             if let Some((archive, cause)) = archive.zip(Round(round).cause_of_gap(&cluster.plan)) {
                 archive.allow_gap(cause);
             }
-            let perform = |action| Box::pin(stage.perform(action, Round(round), is_outdated));
+            let perform = |action| Box::pin(stage.perform(action, Round(round)));
             let endangered = if Round(round).losses() > 0 { &stage.endangered[..] } else { &[] };
             let results = commits.during(endangered, join_all(round.iter().map(perform))).await?;
             let (performed, outcomes): (Vec<_>, Vec<_>) = results.into_iter().unzip();
@@ -172,10 +166,7 @@ pub(crate) async fn perform(
 
 /// Checks a cluster without clients and faults: it is healthy, and leaves nothing behind.
 pub(crate) async fn check_rest(script: &Script, cluster: &Cluster) -> anyhow::Result<()> {
-    let is_stale = |it: &str| script.may_have_stale_alarm() && it.contains(STALE_ALARM);
-    if !cluster.wait_for_health(is_stale).await? {
-        upgrade_all(cluster).await?;
-    }
+    cluster.wait_until_healthy().await?;
     check_cleanup(cluster, cluster.plan.workload == Workload::Stock).await?;
     if script.ends_quietly {
         sleep(QUIET_TIME).await;
@@ -204,32 +195,18 @@ async fn check_cleanup(cluster: &Cluster, is_kept: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn upgrade_all(cluster: &Cluster) -> anyhow::Result<()> {
-    for node in &cluster.layout.nodes {
-        if fs::read_link(installed_program(node))? != cluster.plan.program {
-            cluster.fleet.kill(&node.name).await?;
-            install(node, &cluster.plan.program)?;
-            cluster.fleet.start(&node.name).await?;
-            cluster.wait_ready(&node.name).await?;
-        }
-    }
-    cluster.wait_until_healthy().await
-}
-
 impl<'a> Stage<'a> {
     async fn perform(
         &'a self,
         action: &Action,
         round: Round<'a>,
-        is_outdated: bool,
     ) -> (Injection, anyhow::Result<()>) {
         sleep(Duration::from_millis(action.at_ms)).await;
         let (cluster, begun_ms) = (self.cluster, self.recorder.elapsed_ms());
         let mut nodes = cluster.layout.nodes_of(&cluster.layout.shape.regions[action.region]);
         let node = nodes.nth(action.node).unwrap_or(&cluster.layout.nodes[0]);
         let rng = StdRng::seed_from_u64(action.seed);
-        let mut actor =
-            Actor { stage: self, cluster, node, round, rng, is_outdated, notes: Vec::new() };
+        let mut actor = Actor { stage: self, cluster, node, round, rng, notes: Vec::new() };
         self.recorder.record_fault(&action.kind.name(), json!(node.name));
         let outcome = match action.kind {
             // The operations of its round make it.

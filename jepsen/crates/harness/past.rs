@@ -2,7 +2,7 @@
 //!
 //! The cluster begins as one node with TLS and access control. It grows by `--join`, gets more
 //! regions, has a node replaced and its logs purged, and loses a region that is then restored from a
-//! backup. The seed decides the order. Last, the first region finishes its upgrade from release level 1,
+//! backup. The seed decides the order. Last, the first region finishes its upgrade from release level 5,
 //! and the shards may split. Data is written between all these chapters. Most nodes encrypt their
 //! files ([`Plan::encrypts`]), and those of one region change their keys.
 //!
@@ -195,11 +195,6 @@ impl Past {
                 return Err(error);
             }
             sleep(POLL_INTERVAL).await;
-        }
-        if self.cluster.plan.has_zones() {
-            // Five nodes have voted, so the region begins with five replicas.
-            self.cluster.wait_for_placement(home, |it| it.placed).await?;
-            self.cluster.run(home, &["ctl", "placement", "replicas", "3", "--wait"]).await?;
         }
         Ok(format!("finish the upgrade in the region of {home}"))
     }

@@ -82,12 +82,12 @@ impl Workload {
         &Self::value_variants()[..=Self::Sink as usize]
     }
 
-    /// Whether it commits over several shards, which needs release level 4 in all regions.
+    /// Whether it commits over several shards.
     pub(crate) fn has_transactions(self) -> bool {
         matches!(self, Self::Bank | Self::ListAppend)
     }
 
-    /// Whether its namespace has a policy, which needs release level 2 in all regions.
+    /// Whether its namespace has a policy.
     pub(crate) fn has_policy(self) -> bool {
         matches!(self, Self::Home | Self::Stock | Self::Residency | Self::Lock | Self::Documents)
     }

@@ -155,9 +155,7 @@ fn check(plan: &Plan, history: &History, nodes: &[String]) -> Report {
         Workload::Lock => check_locks(history),
         Workload::Bank => check_banks(history, nodes),
         Workload::ListAppend => check_lists(history, nodes),
-        Workload::Documents => {
-            check_documents(history, nodes, plan.script.as_ref().is_some_and(|it| it.is_outdated))
-        }
+        Workload::Documents => check_documents(history, nodes),
         Workload::Sink => {
             let mut report = check_registers(history, nodes, STEPS_MAX);
             check_deliveries(history, &plan.holders(), &mut report);

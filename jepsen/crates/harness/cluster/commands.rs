@@ -42,15 +42,7 @@ impl Cluster {
 
     /// Waits until every region reports that it is healthy.
     pub(crate) async fn wait_until_healthy(&self) -> anyhow::Result<()> {
-        self.wait_for_health(|_| false).await.map(drop)
-    }
-
-    /// Returns false if a region stays unhealthy, and `is_excused` accepts each of its problems.
-    pub(crate) async fn wait_for_health(
-        &self,
-        is_excused: impl Fn(&str) -> bool,
-    ) -> anyhow::Result<bool> {
-        let (deadline, mut is_healthy) = (Instant::now() + HEALTH_TIMEOUT, true);
+        let deadline = Instant::now() + HEALTH_TIMEOUT;
         for region in &self.layout.shape.regions {
             let arguments = ["ctl", "status", "--fail", "-o", "json"];
             loop {
@@ -60,20 +52,16 @@ impl Cluster {
                 }
                 if Instant::now() > deadline {
                     let printed = serde_json::from_slice::<serde_json::Value>(&status.stdout);
-                    let problems = printed
+                    let problems: Vec<String> = printed
                         .and_then(|mut it| serde_json::from_value(it["problems"].take()))
                         .unwrap_or_else(|_| vec![String::from_utf8_lossy(&status.stderr).into()]);
-                    if !problems.is_empty() && problems.iter().all(|it: &String| is_excused(it)) {
-                        is_healthy = false;
-                        break;
-                    }
                     let violation = Violation("a region is not healthy");
                     return Err(anyhow!("{region}: {problems:?}").context(violation));
                 }
                 sleep(HEALTH_INTERVAL).await;
             }
         }
-        Ok(is_healthy)
+        Ok(())
     }
 
     /// Runs a command that may fail.

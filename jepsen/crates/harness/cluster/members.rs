@@ -58,7 +58,7 @@ impl Cluster {
 
     /// Starts a region with one node. Its configuration names only that node, and only the first
     /// node of each of the `regions`. If there are others, the region joins them. Otherwise,
-    /// it has release level 1, as if the previous release had created it.
+    /// it has release level 5, as if the previous release had created it.
     pub(crate) async fn start_region(
         &self,
         region: &str,
@@ -85,7 +85,7 @@ impl Cluster {
         if regions.len() == 1 {
             let data = node.data_dir();
             fs::create_dir_all(&data)?;
-            fs::write(data.join("first-level"), "1")?;
+            fs::write(data.join("first-level"), "5")?;
         }
         self.fleet.start(&node.name).await?;
         self.wait_ready(&node.name).await

@@ -8,8 +8,6 @@ use tombolo_proto::v1::GetPlacementResponse as Placement;
 
 /// Time limit for moves. One to a silent node is cancelled after a minute.
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// The most nodes that vote below release level 3.
-const VOTERS_MAX: usize = 5;
 
 impl Cluster {
     /// The name of the host on which a node runs.
@@ -44,7 +42,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until every replica in a region of release level 3 is where it belongs.
+    /// Waits until every replica in a region is where it belongs.
     pub(crate) async fn wait_until_stable(&self, region: &str) -> anyhow::Result<Placement> {
         self.wait_for_placement(&self.first_host(region)?.name, |it| it.placed && it.stable).await
     }
@@ -52,11 +50,9 @@ impl Cluster {
     /// Waits until the region of `asked` consists of these nodes, and each has its share of the votes.
     pub(crate) async fn wait_for_voters(&self, asked: &str, ids: &[u64]) -> anyhow::Result<()> {
         let is_final = |placement: &Placement| {
-            let has_voters = |voters: &[u64]| {
-                voters.iter().all(|id| ids.contains(id))
-                    && (placement.placed || voters.len() == ids.len().min(VOTERS_MAX))
-            };
-            placement.stable
+            let has_voters = |voters: &[u64]| voters.iter().all(|id| ids.contains(id));
+            placement.placed
+                && placement.stable
                 && placement.nodes.iter().map(|node| &node.node_id).eq(ids)
                 && placement.shards.iter().all(|shard| has_voters(&shard.voters))
         };

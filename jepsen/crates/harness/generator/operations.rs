@@ -462,12 +462,6 @@ impl Actor<'_> {
         self.insist(To::Region(&self.node.region), &format!("put key value -n {name}")).await;
         self.ask_catalog(&format!("ctl namespace delete {name} --yes"), "NAMESPACE_NOT_FOUND")
             .await;
-        let erased = format!("ctl namespace status {name} --wait");
-        if self.is_outdated {
-            // Below release level 3, a deletion leaves no record.
-            self.ask_catalog(&erased, "NAMESPACE_NOT_FOUND").await;
-        } else {
-            self.insist(To::Catalog, &erased).await;
-        }
+        self.insist(To::Catalog, &format!("ctl namespace status {name} --wait")).await;
     }
 }

@@ -232,7 +232,7 @@ pub(crate) struct Script {
     pub(crate) has_spare: bool,
     pub(crate) has_grants: bool,
     pub(crate) encrypts_files: bool,
-    /// Whether the first region begins at release level 2.
+    /// Whether the first region begins at release level 5.
     pub(crate) is_outdated: bool,
     /// The program of the last release, with which the nodes with odd ids begin.
     pub(super) old_program: Option<PathBuf>,
@@ -285,7 +285,7 @@ impl Script {
         self.rounds.truncate(1);
     }
 
-    /// Whether all regions can commit over several shards from the start.
+    /// Whether it adds commits over several shards. Their checks expect the newest release level from the start.
     pub(crate) fn allows_commits(&self) -> bool {
         !self.has_two_releases && !self.is_outdated
     }
@@ -298,7 +298,7 @@ impl Script {
     /// Prepares the first start of a node.
     pub(crate) fn prepare(&self, plan: &Plan, node: &NodePlan) -> anyhow::Result<()> {
         if self.is_outdated && plan.region_names().first() == Some(&node.region) {
-            std::fs::write(node.data_dir().join("first-level"), "2")?;
+            std::fs::write(node.data_dir().join("first-level"), "5")?;
         }
         let old = self.old_program.as_ref().filter(|_| node.node_id % 2 == 1);
         Ok(install(node, old.unwrap_or(&plan.program))?)
@@ -319,11 +319,6 @@ impl Script {
         })
     }
 
-    /// Whether nodes of the last release may have seen a wrong clock.
-    pub(super) fn may_have_stale_alarm(&self) -> bool {
-        self.old_program.is_some() && self.has_wrong_clock()
-    }
-
     /// Whether a recovered region may lack the results of commits. A backup has none, and a wrong clock lets them expire.
     pub(super) fn may_forget_commits(&self) -> bool {
         self.has_any(&[cli_name(Operation::Restore)]) || self.has_wrong_clock()
@@ -341,7 +336,7 @@ impl Script {
         let one_node = if nodes >= 3 { own } else { Claim::Nodes(region) };
         let (is_possible, claim) = match operation {
             Rejoin | Replace | Rebuild => (nodes >= 3, Claim::Nodes(region)),
-            // The last release has none of these.
+            // Histories with the last release leave these out.
             CancelRemoval => (nodes >= 3 && !self.has_two_releases, Claim::Nodes(region)),
             CancelMove => (nodes > 3 && !self.has_two_releases, Claim::Own(Move)),
             CancelSplit => (!self.has_two_releases, Claim::Own(Split)),
@@ -501,7 +496,7 @@ pub(crate) fn plan(
     // Ten idle minutes cost as much as two histories for each node.
     let is_small = (0..plan.regions).all(|it| plan.nodes_in(it) == 1);
     script.ends_quietly = is_small && (workload == Workload::Stock || rng.random_ratio(1, 4));
-    // The last release does not withstand these. They are drawn last, so that a seed keeps its other actions.
+    // Histories with the last release leave these out. They are drawn last, so that a seed keeps its other actions.
     for number in (0..ROUNDS).filter(|_| !has_two_releases) {
         if Round(&script.rounds[number]).losses() > 0 {
             let trouble = script.draw_trouble(&plan, rng);

@@ -67,32 +67,29 @@ pub(crate) async fn check_progress(
     injections: &mut Vec<Injection>,
 ) -> anyhow::Result<()> {
     let Some(seed) = script.progress_seed else { return Ok(()) };
-    // The last release stalls on thin links.
-    if script.old_program.is_none() {
-        let (plan, rng) = (&cluster.plan, &mut StdRng::seed_from_u64(seed));
-        let (mut regions, mut limit) = (plan.region_names(), draw_limit(CHECK_RESETS_MS, rng));
-        regions.shuffle(rng);
-        // Handshakes may take a third of the link.
-        let handshakes =
-            u64::from(plan.nodes.max(plan.nodes_in(1)) * plan.nodes_in(1)) * HANDSHAKE_BYTES;
-        let shortest = Duration::from_secs(3 * handshakes / limit.bytes_per_second());
-        limit.reset_interval = limit.reset_interval.map(|interval| interval.max(shortest));
+    let (plan, rng) = (&cluster.plan, &mut StdRng::seed_from_u64(seed));
+    let (mut regions, mut limit) = (plan.region_names(), draw_limit(CHECK_RESETS_MS, rng));
+    regions.shuffle(rng);
+    // Handshakes may take a third of the link.
+    let handshakes =
+        u64::from(plan.nodes.max(plan.nodes_in(1)) * plan.nodes_in(1)) * HANDSHAKE_BYTES;
+    let shortest = Duration::from_secs(3 * handshakes / limit.bytes_per_second());
+    limit.reset_interval = limit.reset_interval.map(|interval| interval.max(shortest));
 
-        let (from, to, begun_ms) = (&regions[0], &regions[1], recorder.elapsed_ms());
-        let description = format!("progress from {from} to {to} with {limit}");
-        recorder.record_fault("limit", json!(description));
-        let transfer = transfer(cluster, backlog, from, to, limit, rng);
-        let evidence = limit.during(cluster, &all_pairs(&regions), transfer).await;
-        injections.push(Injection {
-            evidence: vec![evidence.with_context(|| description.clone())?],
-            description,
-            begun_ms,
-            ended_ms: recorder.elapsed_ms(),
-            proven: true,
-            violations: Vec::new(),
-            partitioned: Vec::new(),
-        });
-    }
+    let (from, to, begun_ms) = (&regions[0], &regions[1], recorder.elapsed_ms());
+    let description = format!("progress from {from} to {to} with {limit}");
+    recorder.record_fault("limit", json!(description));
+    let transfer = transfer(cluster, backlog, from, to, limit, rng);
+    let evidence = limit.during(cluster, &all_pairs(&regions), transfer).await;
+    injections.push(Injection {
+        evidence: vec![evidence.with_context(|| description.clone())?],
+        description,
+        begun_ms,
+        ended_ms: recorder.elapsed_ms(),
+        proven: true,
+        violations: Vec::new(),
+        partitioned: Vec::new(),
+    });
     backlog.audit().await
 }
 

@@ -57,8 +57,7 @@ impl FaultInjector {
     ) -> anyhow::Result<()> {
         let started = Instant::now();
         let node_id = self.cluster.node_id(node);
-        let series =
-            format!("tombolo_clock_offset_seconds{{peer_node=\"{node_id}\",node=\"{node_id}\"}}");
+        let series = format!("tombolo_clock_offset_seconds{{peer_node=\"{node_id}\"}}");
         let mut reported_ms = 0.0;
         while started.elapsed() < duration {
             sleep(POLL_INTERVAL).await;

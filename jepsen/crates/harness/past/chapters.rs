@@ -23,7 +23,7 @@ pub(super) enum Chapter {
     Replace(String, usize),
     /// The encrypted nodes of a region get new master keys, and renew their data keys.
     ChangeKeys(String),
-    /// The first region leaves release level 1. The others have begun at the newest level.
+    /// The first region leaves release level 5. The others have begun at the newest level.
     FinishUpgrade,
     Purge,
     /// The shards double. The new ones begin with purged logs.
