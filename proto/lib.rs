@@ -17,20 +17,6 @@ pub mod v1 {
 
     /// The request paths of all RPCs of this package.
     pub const RPC_PATHS: &[&str] = include!("generated/tombolo.v1.paths.rs");
-
-    impl ListLinksResponse {
-        /// Derives the deprecated field `clocks` from `regions`.
-        pub fn fill_deprecated(&mut self) {
-            let is_ahead =
-                |it: &&SeenRegion| it.clock_ahead_seconds > 0.0 || it.clock_rejected_changes > 0;
-            let clock = |it: &SeenRegion| RegionClock {
-                region: it.region.clone(),
-                clock_ahead_seconds: it.clock_ahead_seconds,
-                clock_rejected_changes: it.clock_rejected_changes,
-            };
-            self.clocks = self.regions.iter().filter(is_ahead).map(clock).collect();
-        }
-    }
 }
 
 /// The protocol between nodes, also of different regions.

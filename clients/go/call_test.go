@@ -25,15 +25,13 @@ func TestOutcomeCoversAllAttempts(t *testing.T) {
 		script  []error
 		outcome Outcome
 	}{
-		"retried":            {[]error{draining, doubtful, nil}, Done},
-		"refused":            {[]error{draining, denied}, NotApplied},
-		"refused in doubt":   {[]error{doubtful, denied}, Unknown},
-		"proxy":              {[]error{status.Error(codes.Unavailable, "502"), denied}, Unknown},
-		"final in any code":  {[]error{serverError(codes.Unavailable, "LATER", "retry", "never")}, NotApplied},
-		"internal":           {[]error{serverError(codes.Internal, "INTERNAL", "retry", "never", "write", "may stand")}, Unknown},
-		"committed":          {[]error{serverError(codes.DeadlineExceeded, "ACK_REGIONS_PENDING", "retry", "never", "write", "stands")}, NotReplicated},
-		"old server":         {[]error{serverError(codes.Unavailable, "NO_QUORUM"), denied}, Unknown},
-		"old server refuses": {[]error{serverError(codes.ResourceExhausted, "DISK_FULL")}, NotApplied},
+		"retried":           {[]error{draining, doubtful, nil}, Done},
+		"refused":           {[]error{draining, denied}, NotApplied},
+		"refused in doubt":  {[]error{doubtful, denied}, Unknown},
+		"proxy":             {[]error{status.Error(codes.Unavailable, "502"), denied}, Unknown},
+		"final in any code": {[]error{serverError(codes.Unavailable, "LATER", "retry", "never")}, NotApplied},
+		"internal":          {[]error{serverError(codes.Internal, "INTERNAL", "retry", "never", "write", "may stand")}, Unknown},
+		"committed":         {[]error{serverError(codes.DeadlineExceeded, "ACK_REGIONS_PENDING", "retry", "never", "write", "stands")}, NotReplicated},
 	} {
 		t.Run(name, func(t *testing.T) {
 			ids := make(chan RequestID, 10)
@@ -223,31 +221,24 @@ func TestSessionReportsLostWritesOnce(t *testing.T) {
 }
 
 func TestErrorsNameTheirCause(t *testing.T) {
-	old := fake(t, func(stream grpc.ServerStream) error {
-		if method, _ := grpc.MethodFromServerStream(stream); method == pb.KvService_Scan_FullMethodName {
-			return stream.SendMsg(&pb.ScanResponse{Results: []*pb.KeyResult{{Key: []byte("a/b/c")}}})
-		}
-		return status.Error(codes.Unimplemented, "")
-	})
+	keys := fake(t, func(grpc.ServerStream) error { return denied })
 	second := func(_ any, err error) error { return err }
 	for cause, err := range map[string]error{
-		"Endpoints is empty":     second(Connect(Config{})),
-		"is not HOST:PORT":       second(Connect(Config{Endpoints: []string{"http://localhost:1"}})),
-		"Config.Timeout":         second(Connect(Config{Endpoints: []string{"localhost:1"}, Timeout: time.Hour})),
-		"needs Config.TLS":       second(Connect(Config{Endpoints: []string{"db.invalid:1"}, Token: "t"})),
-		"Touch needs servers of": second(old.Touch(ctx, "k", time.Hour)),
-		"NODE_TOO_OLD":           second(old.Page(ctx, Query{Prefix: "a/", Delimiter: "/"})),
-		"only the options":       second(old.Touch(ctx, "k", time.Hour, IfAbsent("k"))),
-		"not a page token":       second(old.Page(ctx, Query{After: "?"})),
-		"Mirror.Save":            second(old.Mirror(ctx, MirrorOptions{Saved: []byte("{}")})),
-		"key is empty":           old.Put(ctx, "k", nil, IdempotencyKey("")),
-		"must be a JSON object":  old.Patch(ctx, "k", map[string]any(nil)),
-		"json.RawMessage":        old.Patch(ctx, "k", []byte(`{"a":1}`)),
-		"cannot have a TTL":      old.Delete(ctx, "k", TTL(time.Hour)),
-		"entry that was read":    old.Put(ctx, "k", nil, Replacing(Entry{})),
-		"would delete all keys":  second(old.DeletePrefix(ctx, "")),
-		"a name of its own":      second(Connect(Config{Regions: []Region{{Endpoints: []string{"localhost:1"}}}})),
-		"UTF-8":                  old.client.Namespace("\xff").Put(ctx, "k", nil),
+		"Endpoints is empty":    second(Connect(Config{})),
+		"is not HOST:PORT":      second(Connect(Config{Endpoints: []string{"http://localhost:1"}})),
+		"Config.Timeout":        second(Connect(Config{Endpoints: []string{"localhost:1"}, Timeout: time.Hour})),
+		"needs Config.TLS":      second(Connect(Config{Endpoints: []string{"db.invalid:1"}, Token: "t"})),
+		"only the options":      second(keys.Touch(ctx, "k", time.Hour, IfAbsent("k"))),
+		"not a page token":      second(keys.Page(ctx, Query{After: "?"})),
+		"Mirror.Save":           second(keys.Mirror(ctx, MirrorOptions{Saved: []byte("{}")})),
+		"key is empty":          keys.Put(ctx, "k", nil, IdempotencyKey("")),
+		"must be a JSON object": keys.Patch(ctx, "k", map[string]any(nil)),
+		"json.RawMessage":       keys.Patch(ctx, "k", []byte(`{"a":1}`)),
+		"cannot have a TTL":     keys.Delete(ctx, "k", TTL(time.Hour)),
+		"entry that was read":   keys.Put(ctx, "k", nil, Replacing(Entry{})),
+		"would delete all keys": second(keys.DeletePrefix(ctx, "")),
+		"a name of its own":     second(Connect(Config{Regions: []Region{{Endpoints: []string{"localhost:1"}}}})),
+		"UTF-8":                 keys.client.Namespace("\xff").Put(ctx, "k", nil),
 	} {
 		if err == nil || !strings.Contains(err.Error(), cause) || OutcomeOf(err) != NotApplied {
 			t.Errorf("%s: %v", cause, err)

@@ -157,7 +157,3 @@ func refused(code codes.Code, reason Reason, format string, arguments ...any) *E
 func invalid(format string, arguments ...any) error {
 	return refused(codes.InvalidArgument, "", format, arguments...)
 }
-
-func needsRelease(feature string) *Error {
-	return refused(codes.FailedPrecondition, "NODE_TOO_OLD", "%s needs servers of release 0.5 or later", feature)
-}

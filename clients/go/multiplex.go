@@ -107,7 +107,7 @@ func (c *connection) invokeShared(ctx context.Context, request, reply proto.Mess
 		c.shared.isOff.Store(true)
 		return false, nil
 	}
-	// Before release 0.5, a node does not say whether it has read any call.
+	// Only a node says whether it has read any call.
 	if end.Metadata["retry"] != "" && end.Outcome == NotApplied {
 		return false, nil
 	}

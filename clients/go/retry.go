@@ -53,14 +53,9 @@ func classify(err error, sent bool) failure {
 	}
 
 	var inDoubt bool
-	switch rule := f.Metadata["retry"]; {
-	case rule != "":
+	if rule := f.Metadata["retry"]; rule != "" {
 		f.retry, inDoubt = rule == "safe" || rule == "same_id", rule != "safe" && rule != "never"
-	case f.Reason != "":
-		// A server before release 0.5.
-		f.retry = f.Code == codes.Unavailable || f.delay > 0 || f.Reason == "DEADLINE" || f.Reason == "STORAGE_FAILED"
-		inDoubt = !isRefusal(f.Code) && f.Code != codes.ResourceExhausted && f.Code != codes.Aborted
-	default:
+	} else {
 		// The transport or a proxy, or the source of the token.
 		f.retry = !isRefusal(f.Code) || f.Code == codes.Unauthenticated && !sent
 		inDoubt = f.retry && sent

@@ -3,7 +3,6 @@ package tombolo
 import (
 	"context"
 	"iter"
-	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
@@ -117,12 +116,7 @@ func (s *scan) run(ctx context.Context, yield func(Entry) bool) ([]byte, error) 
 		n.session.replace(sent, response.SessionToken)
 		s.incomplete = s.incomplete || response.GetIncomplete()
 		for _, result := range response.Results {
-			entry := newEntry(result)
-			if query.Delimiter != "" && !entry.IsPrefix && strings.Contains(strings.TrimPrefix(entry.Key, query.Prefix), query.Delimiter) {
-				err = needsRelease("a scan with a delimiter")
-				return false
-			}
-			if !yield(entry) {
+			if !yield(newEntry(result)) {
 				return false
 			}
 		}
@@ -135,5 +129,5 @@ func (s *scan) run(ctx context.Context, yield func(Entry) bool) ([]byte, error) 
 		n.sessionFailed(ctx, sent, failure)
 		return nil, failure.ofRead()
 	}
-	return after, err
+	return after, nil
 }

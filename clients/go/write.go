@@ -213,9 +213,6 @@ func (n *Namespace) Touch(ctx context.Context, key string, ttl time.Duration, op
 	request := &pb.TouchRequest{Namespace: n.name, Key: []byte(key), Ttl: durationpb.New(ttl), Force: o.force, AckRegions: o.ackRegions}
 	reply := &pb.TouchResponse{}
 	if err := n.call(ctx, pb.KvService_Touch_FullMethodName, request, &request.SessionToken, reply); err != nil {
-		if err.Code == codes.Unimplemented && err.Reason != "WRONG_PORT" {
-			err.Message = needsRelease("Touch").Message
-		}
 		return false, err
 	}
 	if !reply.Touched && reply.VersionCount > 1 {

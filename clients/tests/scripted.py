@@ -1,4 +1,4 @@
-"""A node that answers puts and gets from a script, over gRPC and over HTTP. It refuses queries as release 0.5 does."""
+"""A node that answers puts and gets from a script, over gRPC and over HTTP. It does not know queries."""
 
 import base64
 import contextlib
@@ -92,7 +92,7 @@ class ScriptedNode:
 
 
 def _grpc_cluster(node: ScriptedNode) -> Any:
-    cluster = {"clusterId": "scripted", "region": "us", "shardCount": 1, "level": 4}
+    cluster = {"clusterId": "scripted", "region": "us", "shardCount": 1, "level": 5}
     cluster |= {"nodes": [{"nodeId": 1, "clientAddress": node.endpoints[0]}]}
     cluster |= {"leaders": [{"shard": 0, "leaderNodeId": 1, "term": 1}]}
     reply = ParseDict(cluster, cluster_pb2.GetClusterResponse()).SerializeToString()

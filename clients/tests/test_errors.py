@@ -132,18 +132,6 @@ def test_a_refusal_keeps_the_outcome_of_the_attempt_before(driver: Driver, scrip
     check(driver, scripted, cases)
 
 
-def test_a_doubtful_write_stays_unknown_without_the_metadata_retry(driver: Driver, scripted: ScriptedNode) -> None:
-    """As from servers before release 0.5."""
-    refusal = Failure("PERMISSION_DENIED", "PERMISSION_DENIED")
-    retried = Ending(2, "unknown", refusal.reason)
-    cases = [
-        case("put", row, [Failure(row.code, row.reason), refusal], final="unknown", retried=retried)
-        for row in TABLE.values()
-        if row.write == "may stand" and row.reason != "REQUEST_ID_TOO_OLD"  # Those servers lack it.
-    ]
-    check(driver, scripted, cases)
-
-
 def test_a_refusal_after_an_unanswered_attempt_is_unknown(drivers: list[Driver], scripted: ScriptedNode) -> None:
     replies = {}
     for db in [driver.connect(scripted.endpoints) for driver in drivers]:

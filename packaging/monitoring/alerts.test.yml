@@ -167,25 +167,6 @@ tests:
         exp_samples:
           - { labels: '{alertname="TomboloWritesAtRisk", region="us"}', value: 1 }
 
-  - name: a leader that is elected during a partition pages only from release level 4 on, or when it has heard all
-    interval: 1m
-    input_series:
-      - { series: 'tombolo_at_risk_age_seconds{region="eu", node="eu-1", namespace="carts"}', values: 86400+60x10 }
-      - { series: 'tombolo_at_risk_unheard_regions{region="eu", node="eu-1", namespace="carts"}', values: 1x10 }
-      - { series: 'tombolo_at_risk_age_seconds{region="us", node="us-1", namespace="carts"}', values: 400+60x10 }
-      - { series: 'tombolo_at_risk_unheard_regions{region="us", node="us-1", namespace="carts"}', values: 0x10 }
-      - { series: 'tombolo_at_risk_age_seconds{region="ap", node="ap-1", namespace="carts"}', values: 400+60x10 }
-      - { series: 'tombolo_at_risk_unheard_regions{region="ap", node="ap-1", namespace="carts"}', values: 1x10 }
-      - { series: 'tombolo_store_format{region="ap", node="ap-1"}', values: 11x10 }
-    promql_expr_test:
-      - { expr: *firing, eval_time: 1m, exp_samples: [] }
-      - expr: *firing
-        eval_time: 9m
-        exp_samples:
-          - { labels: '{alertname="TomboloWritesUnconfirmed", region="eu"}', value: 1 }
-          - { labels: '{alertname="TomboloWritesAtRisk", region="ap"}', value: 1 }
-          - { labels: '{alertname="TomboloWritesAtRisk", region="us"}', value: 1 }
-
   - name: a region is fenced without knowing it, one has regressed, and one was removed
     interval: 1m
     input_series:

@@ -180,27 +180,11 @@ groups:
 
       - alert: TomboloWritesAtRisk
         expr: |
-          max by (cluster, region) (
-            tombolo_at_risk_age_seconds > 300 unless
-              (tombolo_at_risk_unheard_regions > 0 unless on (cluster, region, node) tombolo_store_format >= 11)
-          )
+          max by (cluster, region) (tombolo_at_risk_age_seconds) > 300
         for: 2m
         labels: { severity: critical }
         annotations:
           summary: Writes of the last {{ $value | humanizeDuration }} exist only in {{ $labels.region }}.
-          runbook: docs/operate/runbooks/replication-lag.md
-
-      # Below release level 4, a new leader does not know what the regions have that it has not heard from.
-      - alert: TomboloWritesUnconfirmed
-        expr: |
-          max by (cluster, region) (
-            tombolo_at_risk_age_seconds > 300 and
-              (tombolo_at_risk_unheard_regions > 0 unless on (cluster, region, node) tombolo_store_format >= 11)
-          )
-        for: 2m
-        labels: { severity: warning }
-        annotations:
-          summary: Since an election, {{ $labels.region }} cannot tell whether other regions have its writes.
           runbook: docs/operate/runbooks/replication-lag.md
 
       # The other regions have no links and no lag for a fenced region, so no alert about replication covers it.

@@ -104,7 +104,7 @@ impl Admin {
     /// Returns the problems, regions and links of the whole cluster. Needs no quorum.
     ///
     /// # Errors
-    /// As any read. Servers of earlier releases do not have this call.
+    /// As any read.
     pub async fn overview(
         &self,
         request: v1::GetOverviewRequest,
@@ -170,11 +170,7 @@ impl Admin {
     pub async fn list_links(&self, peer_region: Option<&str>) -> Result<v1::ListLinksResponse> {
         let peer_region = peer_region.unwrap_or_default().to_owned();
         let request = v1::ListLinksRequest { peer_region, ..Default::default() };
-        let mut reply =
-            call_any!(self, Safety::Idempotent, RegionServiceClient, list_links, request)?;
-        // Older nodes do not.
-        reply.fill_deprecated();
-        Ok(reply)
+        call_any!(self, Safety::Idempotent, RegionServiceClient, list_links, request)
     }
 
     /// Lists the tombstones that some region has not applied yet; `None` for all namespaces.

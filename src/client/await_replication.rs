@@ -28,9 +28,6 @@ pub struct ReplicationStatus {
     pub regions: Vec<String>,
     /// The other regions.
     pub lagging: Vec<LaggingRegion>,
-    /// The same as `lagging`.
-    #[deprecated = "renamed to `lagging`"]
-    pub lacking: Vec<LaggingRegion>,
 }
 
 /// A region that has not applied everything yet.
@@ -74,11 +71,7 @@ impl IntoFuture for AwaitReplication {
                 .lacking
                 .into_iter()
                 .map(|it| LaggingRegion { region: it.region, events: it.events });
-            let lagging: Vec<_> = lagging.collect();
-            #[allow(deprecated, reason = "programs still read it")]
-            let status =
-                ReplicationStatus { regions: reply.regions, lacking: lagging.clone(), lagging };
-            Ok(status)
+            Ok(ReplicationStatus { regions: reply.regions, lagging: lagging.collect() })
         })
     }
 }

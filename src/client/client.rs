@@ -251,8 +251,7 @@ impl Client {
                 .map(|next| *waiting.lock() = Some(Arc::new(next)))
                 .is_some()
         };
-        self.retry(trip, plan, (bytes, body.needed_level()), send, Q::is_refusal, keeps_waiting)
-            .await
+        self.retry(trip, plan, bytes, send, Q::is_refusal, keeps_waiting).await
     }
 
     /// Whether a request that was sent after `sent` and refused for its token would now have another one.
@@ -308,17 +307,17 @@ impl Client {
         send: &'a (dyn Fn(Route, Instant) -> BoxFuture<'a, Result<AnyReply, Status>> + Sync),
     ) -> BoxFuture<'a, Result<AnyReply>> {
         let send = move |route, until| async move { send(route, until).await };
-        Box::pin(self.retry(trip, plan, (bytes, None), send, |_| false, |_, _| false))
+        Box::pin(self.retry(trip, plan, bytes, send, |_| false, |_, _| false))
     }
 
-    /// Makes the attempts of a call whose request has `bytes` bytes, and may need a release `level`.
+    /// Makes the attempts of a call whose request has `bytes` bytes.
     /// `send` makes one, and gets the deadline of the call. `is_refusal` tells whether a reply says
     /// that nothing was written, and `keeps_waiting` whether it asks for another attempt.
     async fn retry<R, F, Fut>(
         &self,
         mut trip: Trip,
         plan: Plan,
-        (bytes, level): (usize, Option<u32>),
+        bytes: usize,
         send: F,
         is_refusal: fn(&R) -> bool,
         keeps_waiting: impl Fn(&R, Instant) -> bool,
@@ -365,11 +364,6 @@ impl Client {
                 Ok(route) => route,
                 Err(error) => break error,
             };
-            if let Some(level) = level
-                && let Err(error) = Box::pin(router.check_level(&route, level, until)).await
-            {
-                break if may_have_applied { error.with_unknown_outcome() } else { error };
-            }
             if is_large && !full_nodes.contains(&route.address) {
                 route.node = Arc::new(route.node.for_upload());
             }

@@ -167,11 +167,6 @@ impl Conflicts {
                 review_filter: review.into(),
             };
             let reply = call_any!(self, Safety::Idempotent, list_conflicts, request)?;
-            let is_unreviewed = |conflict: &v1::Conflict| conflict.review.is_none();
-            if review == v1::ReviewFilter::Reviewed && reply.conflicts.iter().any(is_unreviewed) {
-                // An earlier version ignores the filter, and its region has no reviews.
-                return Ok(ConflictList { more: false, ..list });
-            }
             list.rows.extend(reply.conflicts);
             list.add_unreachable(reply.unreachable);
             page_token = reply.next_page_token;
@@ -231,7 +226,7 @@ impl Conflicts {
     ///
     /// # Errors
     /// [`Error::NotFound`] as for [`get`](Self::get); [`Error::Precondition`] with reason
-    /// `UPGRADE_NEEDED` below release level 2; otherwise as any write. Safe to repeat.
+    /// As any write. Safe to repeat.
     pub async fn review(&self, id: impl Into<String>) -> Result<v1::Conflict> {
         self.set_review(id.into(), false).await
     }

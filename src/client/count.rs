@@ -1,12 +1,11 @@
 //! Counts keys: exactly by a scan, or per namespace from what the nodes keep in memory.
 
 use crate::admin::{Admin, call_any};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::retry::Safety;
 use crate::scan::Scan;
 use futures::{StreamExt, TryStreamExt, future, stream};
 use tombolo_proto::v1::{self, namespace_service_client::NamespaceServiceClient};
-use tonic::Code;
 
 /// The server's limit for one call.
 const NAMES_MAX: usize = 64;
@@ -31,8 +30,7 @@ impl Scan {
 
 impl Admin {
     /// Returns the number of keys and bytes that namespaces have in this region. Omits those that do
-    /// not exist or of which the caller may not read all keys, and all if the contacted node's
-    /// version does not count them.
+    /// not exist or of which the caller may not read all keys.
     ///
     /// # Errors
     /// As any read.
@@ -49,9 +47,6 @@ impl Admin {
 
     async fn sizes_of(&self, names: Vec<String>) -> Result<Vec<v1::NamespaceSize>> {
         let (safety, request) = (Safety::Idempotent, v1::ListNamespaceSizesRequest { names });
-        match call_any!(self, safety, NamespaceServiceClient, list_namespace_sizes, request) {
-            Err(Error::Invalid { detail }) if detail.code == Code::Unimplemented => Ok(Vec::new()),
-            reply => Ok(reply?.sizes),
-        }
+        Ok(call_any!(self, safety, NamespaceServiceClient, list_namespace_sizes, request)?.sizes)
     }
 }

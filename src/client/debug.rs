@@ -23,8 +23,7 @@ impl Admin {
     /// attempt.
     ///
     /// # Errors
-    /// If that node does not respond, or refuses. A node of an earlier version returns
-    /// [`Code::Unimplemented`](crate::Code::Unimplemented).
+    /// If that node does not respond, or refuses.
     pub async fn debug_info_of(&self, node: &v1::Node) -> Result<v1::GetDebugInfoResponse> {
         let (inner, until) = (&self.client.inner, Instant::now() + self.client.deadline(None));
         let address = tombolo_net::address_of(&node.client_address).into();

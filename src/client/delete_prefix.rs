@@ -3,10 +3,6 @@
 //! A scan finds the keys, and commits delete exactly the versions that it returned. Under `lww`, a
 //! deletion would win against a value that it has not seen, so it checks the dot, and takes the place
 //! of the value. Under the other rules, it has the scan's context.
-//!
-//! Not here: typed values that are too large for one write (`large`).
-
-mod large;
 
 use crate::error::{Error, Result};
 use crate::keyspace::Keyspace;
@@ -227,7 +223,7 @@ async fn delete_batch(keys: Keyspace, rule: v1::Rule, entries: Vec<Entry>) -> Re
     while let Some(part) = parts.pop() {
         let result = match rule {
             v1::Rule::Lww => delete_unchanged(&keys, &part).await,
-            _ => delete_seen(&keys, rule, &part).await,
+            _ => delete_seen(&keys, &part).await,
         };
         match result {
             // The keys are in order, so those with one home are mostly adjacent.
@@ -246,8 +242,10 @@ async fn delete_batch(keys: Keyspace, rule: v1::Rule, entries: Vec<Entry>) -> Re
 }
 
 /// Like [`delete_batch`], for keys with one home, under other rules than `lww`.
-async fn delete_seen(keys: &Keyspace, rule: v1::Rule, entries: &[Entry]) -> Result<Vec<Bytes>> {
+async fn delete_seen(keys: &Keyspace, entries: &[Entry]) -> Result<Vec<Bytes>> {
     let has_moved = |error: &Error| error.reason() == Some("CONFLICT_MOVED");
+    // A commit that deletes only one value may have any size.
+    let is_too_large = |error: &Error| error.reason() == Some("TOO_MANY_ELEMENTS");
     let mut parts = vec![entries];
     while let Some(part) = parts.pop() {
         let mut commit = keys.commit().batch();
@@ -257,10 +255,7 @@ async fn delete_seen(keys: &Keyspace, rule: v1::Rule, entries: &[Entry]) -> Resu
         match (commit.await, part) {
             // A document that has changed since the scan is kept whole.
             (Err(error), [_]) if has_moved(&error) => {}
-            (Err(error), [entry]) if large::is_too_large(&error) && rule != v1::Rule::Json => {
-                Box::pin(large::delete(keys, entry)).await?;
-            }
-            (Err(error), [_, _, ..]) if large::is_too_large(&error) || has_moved(&error) => {
+            (Err(error), [_, _, ..]) if is_too_large(&error) || has_moved(&error) => {
                 parts.extend(part.chunks(part.len().div_ceil(2)));
             }
             (outcome, _) => drop(outcome?),

@@ -14,31 +14,7 @@ impl Keyspace {
         is_lww: bool,
         ack_regions: u32,
     ) -> Result<v1::CommitResponse> {
-        if !is_lww {
-            return self.commit_if(writes, Condition::DotEquals, ack_regions).await;
-        }
-        match self.commit_if(writes, Condition::ReplacesInPlace, ack_regions).await {
-            // An older node does not know the condition.
-            Err(error) if error.to_string().contains("a check has no condition") => {
-                if !self.has_other_regions().await? {
-                    return self.commit_if(writes, Condition::DotEquals, ack_regions).await;
-                }
-                Err(Error::refused(
-                    "NODE_TOO_OLD",
-                    "a node of this region runs an older version, with which this write could win \
-                     against concurrent writes of other regions; upgrade all its nodes first",
-                ))
-            }
-            reply => reply,
-        }
-    }
-
-    async fn commit_if(
-        &self,
-        writes: &[(Dot, v1::Write)],
-        condition: fn(v1::Dot) -> Condition,
-        ack_regions: u32,
-    ) -> Result<v1::CommitResponse> {
+        let condition = if is_lww { Condition::ReplacesInPlace } else { Condition::DotEquals };
         let (_, first) = writes.first().ok_or_else(|| Error::invalid("the commit is empty"))?;
         let check = |(dot, write): &(Dot, v1::Write)| v1::Check {
             key: write.key.clone(),

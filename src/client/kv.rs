@@ -33,8 +33,6 @@ pub(crate) const CALL_BYTES_MAX: usize = 16 << 10;
 /// A queued call keeps its place for this fraction (1/n) of its time. It needs the rest in the node's own queue.
 const PATIENT_PART: u32 = 5;
 const SHORT_SCAN_KEYS_MAX: u64 = 128;
-/// The release level from which typed operations have deadlines.
-const TYPED_EXPIRY_LEVEL: u32 = 2;
 
 /// A connection to a node.
 #[derive(Clone, Debug)]
@@ -221,11 +219,6 @@ pub(crate) trait KvRequest: Message + Clone + 'static {
     /// Whether the reply says that nothing was written.
     fn is_refusal(response: &Self::Response) -> bool;
 
-    /// The release level below which a region would silently ignore a part of the request.
-    fn needed_level(&self) -> Option<u32> {
-        None
-    }
-
     /// The next request, if the response says to keep waiting. `until` is the deadline of the call.
     fn after_wait(&self, _: &Self::Response, _until: Instant) -> Option<Self> {
         None
@@ -260,7 +253,7 @@ pub(crate) async fn send<Q: KvRequest>(
 macro_rules! calls {
     ($(
         $method:ident $variant:ident($request:ident -> $response:ident) $is_refusal:expr
-        $(=> $needed_level:ident)? $(; $after_wait:path)?,
+        $(; $after_wait:path)?,
     )*) => {$(
         impl WriteReply for v1::$response {
             fn write_token(&self) -> Option<&Bytes> {
@@ -284,10 +277,6 @@ macro_rules! calls {
                 is_refusal(response)
             }
 
-            $(fn needed_level(&self) -> Option<u32> {
-                $needed_level(self)
-            })?
-
             $(fn after_wait(&self, response: &v1::$response, until: Instant) -> Option<Self> {
                 $after_wait(self, response, until)
             })?
@@ -306,23 +295,8 @@ calls! {
     get Get(GetRequest -> GetResponse) |_| false,
     put Put(PutRequest -> PutResponse) |_| false,
     delete Delete(DeleteRequest -> DeleteResponse) |_| false,
-    mutate Mutate(MutateRequest -> MutateResponse) |_| false => level_of_mutate,
-    commit Commit(CommitRequest -> CommitResponse) |reply| !reply.committed => level_of_commit; crate::transaction::after_wait,
-}
-
-fn level_of_mutate(request: &v1::MutateRequest) -> Option<u32> {
-    level_of(&request.operations)
-}
-
-fn level_of_commit(request: &v1::CommitRequest) -> Option<u32> {
-    request.writes.iter().find_map(|write| match &write.action {
-        Some(v1::write::Action::Mutate(mutation)) => level_of(&mutation.operations),
-        _ => None,
-    })
-}
-
-fn level_of(operations: &[v1::Operation]) -> Option<u32> {
-    operations.iter().any(|it| it.expiration.is_some()).then_some(TYPED_EXPIRY_LEVEL)
+    mutate Mutate(MutateRequest -> MutateResponse) |_| false,
+    commit Commit(CommitRequest -> CommitResponse) |reply| !reply.committed; crate::transaction::after_wait,
 }
 
 /// The whole result of a scan with a small limit, which is cheaper on the shared stream. `None` if it needs a stream of its own.
@@ -343,8 +317,7 @@ pub(crate) async fn short_scan(
         // The rest would come from other snapshots.
         Some(Ok(Reply::Scan(reply))) => Ok(Some(reply)
             .filter(|it| it.page_token.is_empty() || it.results.len() as u64 == request.limit)),
-        // Release 0.5 does not know such calls.
-        Some(Err(status)) if status.code() != Code::InvalidArgument => Err(status),
+        Some(Err(status)) => Err(status),
         _ => Ok(None),
     }
 }

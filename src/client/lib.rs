@@ -49,7 +49,6 @@ mod conflicts;
 mod count;
 mod debug;
 mod delete_prefix;
-mod deprecated;
 mod error;
 mod health;
 mod history;
@@ -92,8 +91,6 @@ pub use commit::{Commit, CommitOutcome, FailedCheck, WriteResult};
 pub use config::{ClientConfig, RegionEndpoints};
 pub use conflicts::{ConflictFilter, ConflictList, Conflicts, Resolution};
 pub use delete_prefix::{DeletePrefix, DeletePrefixOutcome, DeletedPage};
-#[allow(deprecated, reason = "only their users are warned")]
-pub use deprecated::{Committed, Concurrent, Got, Lacking, Mutated, Replicated, Watched, Written};
 pub use error::{Detail, Error, Result};
 pub use history::History;
 pub use keyspace::{BatchGet, Delete, Get, Keyspace, Put};
@@ -122,7 +119,3 @@ pub use watch::{
     Change, ChangeGroup, ConcurrentWrites, Deletion, PreviousState, ResetReason, Watch, WatchEvent,
     WatchItem, WatchStream,
 };
-
-/// Deprecated: renamed to [`PreviousState`].
-// Not an alias, whose variants could not be imported.
-pub use watch::PreviousState as Previous;

@@ -125,7 +125,7 @@ impl AcquireLock {
     }
 
     /// Takes the lock of this name that holds across regions, which is independent of the regional ones.
-    /// Needs a namespace with a home that reaches a majority of the holders, and release level 3.
+    /// Needs a namespace with a home that reaches a majority of the holders.
     pub fn global(mut self) -> Self {
         self.is_global = true;
         self

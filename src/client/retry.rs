@@ -7,7 +7,7 @@
 //! * Other calls, only if the attempt certainly had no effect.
 //!
 //! A server says in the metadata `retry` whether a failure is transient, and whether it had an effect.
-//! Proxies and servers before release 0.5 do not, so their codes and reasons decide.
+//! The transport and proxies do not, so their codes decide.
 //!
 //! The backoff is exponential with jitter; a server's `RetryInfo` takes precedence.
 //!
@@ -24,25 +24,6 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Redirects that are followed without a pause. More mean that the nodes disagree about the leader.
 const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
-
-/// The reasons of `UNAVAILABLE` with which servers before release 0.5 rule out any effect. Later reasons
-/// do not belong here, because they come with the metadata `retry`.
-const REJECTIONS: [&str; 14] = [
-    "ATTACHMENT_PENDING",
-    "CLOCK_OUT_OF_BOUNDS",
-    "CONTEXT_AHEAD",
-    "DRAINING",
-    "HOME_MOVING",
-    "NOT_LEADER",
-    "NO_LEADER",
-    "REGION_ISOLATED",
-    "REGION_SEEDING",
-    "REGION_UNREACHABLE",
-    "RIGHTS_UNAVAILABLE",
-    "SHARD_REBUILDING",
-    "SHARD_SPLIT",
-    "SPLIT_PENDING",
-];
 
 /// Whether a call may be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +64,7 @@ pub(crate) fn classify(status: &Status, safety: Safety) -> Classification {
         Some("safe") => (true, true),
         Some("same_id") => (true, false),
         Some("never") => (false, !may_stand(status)),
-        _ => (has_transient_code(status), had_no_effect(status, reason)),
+        _ => (has_transient_code(status), had_no_effect(status)),
     };
     let no_effect = no_effect || safety == Safety::Idempotent;
     let may_repeat = no_effect || safety == Safety::Deduplicated;
@@ -107,7 +88,6 @@ pub(crate) fn classify(status: &Status, safety: Safety) -> Classification {
     Classification { verdict, no_effect }
 }
 
-/// Whether another attempt may succeed, for a status without the metadata `retry`.
 /// Gives the code of a refusal to an HTTP status with which a proxy has not passed the request on, and would refuse it
 /// again. tonic has that status only in its text, which differs for a reply with a body.
 pub(crate) fn with_proxy_refusal(status: Status) -> Status {
@@ -126,6 +106,7 @@ pub(crate) fn with_proxy_refusal(status: Status) -> Status {
     }
 }
 
+/// Whether another attempt may succeed, for a status without the metadata `retry`.
 fn has_transient_code(status: &Status) -> bool {
     match status.code() {
         // A node that shuts down cancels its unfinished calls.
@@ -155,7 +136,7 @@ pub(crate) fn is_connect_error(status: &Status) -> bool {
 }
 
 /// Whether the attempt had no effect: the server rejected it first, or was never reached.
-fn had_no_effect(status: &Status, reason: &str) -> bool {
+fn had_no_effect(status: &Status) -> bool {
     if is_transport_error(status) {
         return is_connect_error(status);
     }
@@ -170,8 +151,8 @@ fn had_no_effect(status: &Status, reason: &str) -> bool {
         | Code::OutOfRange
         | Code::Unimplemented
         | Code::Unauthenticated => true,
-        Code::Unavailable => REJECTIONS.contains(&reason),
         Code::Ok
+        | Code::Unavailable
         | Code::Cancelled
         | Code::Unknown
         | Code::DeadlineExceeded
@@ -229,7 +210,8 @@ mod tests {
 
     #[test]
     fn a_redirect_is_followed_for_every_call() {
-        let status = with_reason(Code::Unavailable, "NOT_LEADER", &[("leader", "h:1")]);
+        let status =
+            with_reason(Code::Unavailable, "NOT_LEADER", &[("leader", "h:1"), ("retry", "safe")]);
         for safety in [Safety::Idempotent, Safety::Deduplicated, Safety::NotIdempotent] {
             let classification = classify(&status, safety);
             assert_eq!(classification.verdict, Verdict::Redirect(Some("h:1".into())));
@@ -252,7 +234,7 @@ mod tests {
         let verdict = Verdict::Retry { node_failed: false, delay: None };
         let expected = Classification { verdict, no_effect: true };
         for reason in ["HOME_MOVING", "REGION_ISOLATED", "RIGHTS_UNAVAILABLE"] {
-            let status = with_reason(Code::Unavailable, reason, &[]);
+            let status = with_reason(Code::Unavailable, reason, &[("retry", "safe")]);
             assert_eq!(classify(&status, Safety::NotIdempotent), expected);
         }
     }

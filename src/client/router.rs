@@ -157,8 +157,6 @@ struct State {
     /// Incremented by each successful refresh.
     generation: u64,
     shard_count: u16,
-    /// The release level in the last reply.
-    level: u32,
     /// The region's nodes as `GetCluster` lists them, without the seeds.
     nodes: Vec<Arc<str>>,
     leaders: Vec<Leader>,
@@ -282,30 +280,6 @@ impl Router {
         let asked = self.seeds.iter().map(|seed| self.cluster_at(seed, self.refresh_timeout()));
         let replies = futures::future::join_all(asked).await.into_iter().flatten();
         replies.map(|reply| format!("{} of {}", reply.region, reply.cluster_id)).collect()
-    }
-
-    /// Fails unless the region has a release level. Asks the node of the route before it does, because
-    /// the region may just have been upgraded.
-    pub(crate) async fn check_level(
-        &self,
-        route: &Route,
-        level: u32,
-        until: Instant,
-    ) -> Result<()> {
-        if level <= self.state.lock().level {
-            return Ok(());
-        }
-        let reply =
-            timeout_at(until, self.cluster_at(&route.address, self.refresh_timeout())).await;
-        let reply =
-            reply.map_err(|_| Error::from_status(&Status::unavailable(NO_REPLY), false))??;
-        if level <= reply.level {
-            return Ok(());
-        }
-        let region = reply.region;
-        let text =
-            format!("the request needs release level {level}, which region `{region}` lacks");
-        Err(Error::refused("UPGRADE_NEEDED", text).with_metadata("regions", &region))
     }
 
     /// Timeout for connecting to a node and fetching its topology.
@@ -575,7 +549,6 @@ impl Router {
             self.founding_id.store(region.founding_id, Ordering::Relaxed);
             state.home = Some(region);
         }
-        state.level = reply.level;
         if state.shard_count != shard_count {
             state.shard_count = shard_count;
             state.leaders = vec![Leader::default(); usize::from(shard_count)];

@@ -132,8 +132,7 @@ impl Scan {
     }
 
     /// Lists one level of a key tree. A key that has the delimiter after the scan's prefix is cut after it,
-    /// and each such [common prefix](Entry::is_prefix) is one entry. Needs servers of release 0.5; with
-    /// others, the scan fails with the reason `NODE_TOO_OLD`.
+    /// and each such [common prefix](Entry::is_prefix) is one entry.
     pub fn delimiter(mut self, delimiter: impl IntoBytes) -> Self {
         self.request.delimiter = delimiter.into_bytes();
         self
@@ -322,7 +321,6 @@ impl Cursor {
                 return Ok(None);
             }
             if let Some(result) = self.page.pop_front() {
-                self.check_is_cut(&result)?;
                 self.remaining = self.remaining.map(|keys| keys - 1);
                 return Ok(Some(result));
             }
@@ -342,20 +340,6 @@ impl Cursor {
         {
             tokio::spawn(async move { tokio::time::timeout(END_TIMEOUT, stream.next()).await });
         }
-    }
-
-    /// Fails if the node has ignored the delimiter.
-    fn check_is_cut(&self, result: &v1::KeyResult) -> Result<()> {
-        let v1::ScanRequest { prefix, delimiter, .. } = &self.request;
-        if delimiter.is_empty() || result.is_prefix {
-            return Ok(());
-        }
-        let rest = result.key.get(prefix.len()..).unwrap_or_default();
-        if rest.windows(delimiter.len()).any(|it| it == &delimiter[..]) {
-            let text = "a scan with a delimiter needs release 0.5 on all nodes of the region";
-            return Err(Error::refused("NODE_TOO_OLD", text));
-        }
-        Ok(())
     }
 
     /// Waits for the next page, reopening the stream until the deadline.

@@ -461,11 +461,7 @@ async fn shard_of(backup: &Backup<'_>, shard: ShardId) -> Result<ShardIndex, Fai
 }
 
 fn map_of_region(cluster: &v1::GetClusterResponse) -> ShardMap {
-    match cluster.founding_shard_count {
-        // The server is of a release without splits.
-        0 => shard_map(cluster.shard_count, &[]),
-        founding => shard_map(founding, &cluster.shard_ids),
-    }
+    shard_map(cluster.founding_shard_count, &cluster.shard_ids)
 }
 
 /// A request that only reads the state of a shard.

@@ -157,12 +157,6 @@ impl Connection {
         })
     }
 
-    /// Whether connections are encrypted, or anything but `--token-file` names a token.
-    pub(crate) fn has_credentials(&self, io: &Io) -> Result<bool, Failure> {
-        let Target { tls, token_file, .. } = self.resolve(io)?;
-        Ok(tls.is_some() || token_file.is_some() || io.env.contains_key("TOMBOLO_TOKEN"))
-    }
-
     /// The selected context, or one that has only endpoints.
     fn context(&self, io: &Io) -> Result<Context, Failure> {
         let endpoints = || self.endpoint.clone();

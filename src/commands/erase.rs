@@ -65,9 +65,7 @@ pub struct Erase {
 }
 
 pub(crate) async fn erase(args: &Erase, io: &mut Io) -> Result<Exit, Failure> {
-    let result = run(args, io).await;
-    let text = "this server cannot erase keys: upgrade all regions to release 0.6";
-    result.map(|()| Exit::Ok).map_err(|failure| failure.if_unimplemented(text))
+    run(args, io).await.map(|()| Exit::Ok)
 }
 
 async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {

@@ -8,7 +8,7 @@ use crate::write::show_request_id;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
-use tombolo_client::{Code, Error, PolicyRefusal, RegionEndpoints, RequestId};
+use tombolo_client::{Error, PolicyRefusal, RegionEndpoints, RequestId};
 use tombolo_net::code_name;
 use tombolo_text::{ReadError, printable};
 
@@ -155,14 +155,6 @@ impl Failure {
                 Self::Other(format!("{name}: {error}"))
             }
             error => Self::Usage(format!("{name}: {error}")),
-        }
-    }
-
-    /// Replaces the error of a server whose release lacks the method.
-    pub(crate) fn if_unimplemented(self, text: &str) -> Self {
-        match self {
-            Self::Remote(error) if error.code() == Code::Unimplemented => Self::Other(text.into()),
-            failure => failure,
         }
     }
 

@@ -22,12 +22,12 @@ use serde::Serialize;
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tombolo_client::{
-    Change, Client, ConcurrentWrites, Dot, Entry, Error, PreviousState, ResetReason, Token,
-    Version, WatchEvent, WatchItem, WatchStream, proto,
+    Change, Client, ConcurrentWrites, Dot, Entry, Error, PreviousState, ResetReason, Version,
+    WatchEvent, WatchItem, WatchStream, proto,
 };
 use tombolo_text::{SMALL_FILE_BYTES_MAX, parse_duration, printable, read_text};
 
@@ -109,7 +109,6 @@ pub struct Watch {
 }
 
 pub(crate) async fn watch(args: &Watch, io: &mut Io) -> Result<Exit, Failure> {
-    let args = &args.with_former_flag(io)?;
     let encoding = args.connection.key_encoding;
     let prefix = encoding.parse_optional(args.prefix.as_deref())?.unwrap_or_default();
     let range = encoding.range(args.from.as_deref(), args.to.as_deref())?;
@@ -173,44 +172,7 @@ async fn report_wrong_region(client: &Client, err: &mut (dyn Write + Send)) -> I
     }
 }
 
-/// Whether a file holds the position of a watch, or does not exist yet. Access tokens are no base64.
-fn may_hold_position(path: &Path) -> bool {
-    match path.metadata() {
-        // A pipe can be read only once.
-        Ok(metadata) if !metadata.is_file() => false,
-        Ok(_) => read_text(path, SMALL_FILE_BYTES_MAX)
-            .is_ok_and(|text| unbase64(&text).is_ok_and(|position| !position.is_empty())),
-        // An access token in place of its file's name is a secret, which must not name a new file.
-        Err(error) => {
-            error.kind() == std::io::ErrorKind::NotFound
-                && Token::new(&path.to_string_lossy()).check().is_err()
-        }
-    }
-}
-
 impl Watch {
-    /// Takes `--token-file` for `--position-file`, whose name it was, unless it names an access token.
-    fn with_former_flag(&self, io: &mut Io) -> Result<Self, Failure> {
-        let mut args = self.clone();
-        // Otherwise, a watch whose access token is missing would run with the rights of another.
-        let may_be_new = !self.connection.has_credentials(io)?;
-        let is_position =
-            |path: &mut PathBuf| (may_be_new || path.exists()) && may_hold_position(path);
-        if self.position_file.is_none()
-            && self.from_token.is_none()
-            && let Some(path) = args.connection.token_file.take_if(is_position)
-        {
-            writeln!(
-                io.err,
-                "note: {} has no access token, so it is used for the position of the watch; \
-                 that is deprecated: use --position-file",
-                printable(&path.to_string_lossy())
-            )?;
-            args.position_file = Some(path);
-        }
-        Ok(args)
-    }
-
     /// The token to resume from, if any.
     fn token(&self) -> Result<Option<Bytes>, Failure> {
         let parse = |text: &str, place: &str| {

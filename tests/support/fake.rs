@@ -73,8 +73,6 @@ pub struct State {
     /// The node that leads every shard.
     pub leader: u64,
     pub term: u64,
-    /// The release level.
-    pub level: u32,
     /// The leader that `GetCluster` reports, if not the real one.
     pub advertised: Option<u64>,
     /// Whether rejections name the leader.
@@ -85,7 +83,7 @@ pub struct State {
     pub refreshes: usize,
     /// The number of multiplexed streams.
     pub streams: usize,
-    /// Replies like a node of a version that cannot multiplex.
+    /// Replies like a proxy that has no route for `Multiplex`.
     pub is_unary: bool,
     /// Breaks all multiplexed streams.
     pub break_streams: Arc<Notify>,
@@ -138,7 +136,6 @@ impl Region {
         let state = Arc::new(Mutex::new(State {
             leader: 1,
             term: 1,
-            level: 1,
             hints: true,
             page_keys: 3,
             ..State::default()
@@ -382,7 +379,11 @@ impl Node {
         }
         if fault.is_none() && no_forward && state.leader != self.node {
             let leader = state.addresses[state.leader as usize - 1].clone();
-            let hint: &[(&str, &str)] = if state.hints { &[("leader", &leader)] } else { &[] };
+            let hint: &[(&str, &str)] = if state.hints {
+                &[("retry", "safe"), ("leader", &leader)]
+            } else {
+                &[("retry", "safe")]
+            };
             return Err(rejection(Code::Unavailable, "NOT_LEADER", hint));
         }
         Ok(fault)
@@ -485,8 +486,10 @@ impl Node {
                 .commit(request(commit, &options))
                 .await
                 .map(|it| Reply::Commit(it.into_inner())),
-            // As in release 0.5.
-            Call::Scan(_) => Err(Status::invalid_argument("the call has no request")),
+            Call::Scan(scan) => match self.scan(request(scan, &options)).await {
+                Ok(pages) => pages.into_inner().next().await.expect("a page").map(Reply::Scan),
+                Err(status) => Err(status),
+            },
         };
         let response = reply.unwrap_or_else(|status| {
             let details = Bytes::copy_from_slice(status.details());
@@ -844,7 +847,8 @@ impl ClusterService for Node {
             nodes: state.node_list(),
             leaders: (0..SHARDS).map(leader).collect(),
             time: None,
-            level: state.level,
+            level: 5,
+            founding_shard_count: u32::from(SHARDS),
             founding_id: 7,
             incarnation: 1,
             ..Default::default()
@@ -862,7 +866,7 @@ impl ClusterService for Node {
         &self,
         _: Request<v1::GetPlacementRequest>,
     ) -> Result<Response<v1::GetPlacementResponse>, Status> {
-        Err(Status::unimplemented("this server has no placement"))
+        Ok(Response::new(v1::GetPlacementResponse::default()))
     }
 
     async fn update_placement(
@@ -1522,7 +1526,7 @@ impl NamespaceService for Node {
         &self,
         _: Request<v1::ListNamespaceSizesRequest>,
     ) -> Result<Response<v1::ListNamespaceSizesResponse>, Status> {
-        Err(Status::unimplemented("not implemented"))
+        Ok(Response::new(v1::ListNamespaceSizesResponse::default()))
     }
 
     async fn delete_namespace(

@@ -61,7 +61,7 @@ func (*PinRegionRequest) Descriptor() ([]byte, []int) {
 
 type PinRegionResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One for each shard with users' keys. None below release level 4, which has no commits over several shards.
+	// One for each shard with users' keys.
 	Pins []*ShardPin `protobuf:"bytes,1,rep,name=pins,proto3" json:"pins,omitempty"`
 	// The regions of whose commits the pins may have only parts, because the other parts have not arrived.
 	PartialCommitsOf []string `protobuf:"bytes,2,rep,name=partial_commits_of,json=partialCommitsOf,proto3" json:"partial_commits_of,omitempty"`
@@ -1307,7 +1307,7 @@ type ImportShardResponse struct {
 	Restoring bool `protobuf:"varint,2,opt,name=restoring,proto3" json:"restoring,omitempty"`
 	// The shard does not need this namespace: it has its writes already, or gets them from other regions.
 	Skipped bool `protobuf:"varint,3,opt,name=skipped,proto3" json:"skipped,omitempty"`
-	// The release level of the region; 0 from servers that know no policies.
+	// The release level of the region.
 	Level uint32 `protobuf:"varint,4,opt,name=level,proto3" json:"level,omitempty"`
 	// This is the catalog's shard, and it has split. Other shards that have split fail with SHARD_SPLIT. No shard
 	// splits while it waits for `finish`.
@@ -1484,7 +1484,7 @@ type RecordBackupRequest_Failed struct {
 }
 
 type RecordBackupRequest_Continuous struct {
-	// Needs release level 5. Without a place, the region no longer expects such reports.
+	// Without a place, the region no longer expects such reports.
 	Continuous *ContinuousBackup `protobuf:"bytes,4,opt,name=continuous,proto3,oneof"`
 }
 

@@ -308,7 +308,7 @@ type GetClusterResponse struct {
 	FoundingId uint64 `protobuf:"fixed64,10,opt,name=founding_id,json=foundingId,proto3" json:"founding_id,omitempty"`
 	// As in Region.
 	Incarnation uint32 `protobuf:"varint,11,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	// One for each position, in order. Empty below release level 3, where every node has every shard.
+	// One for each position, in order. Empty in the first seconds of a region, when every node has every shard.
 	Hosts []*ShardHosts `protobuf:"bytes,12,rep,name=hosts,proto3" json:"hosts,omitempty"`
 	// The number of shards when the cluster was created: the setting `shards`. 0 from releases that cannot split.
 	FoundingShardCount uint32 `protobuf:"varint,13,opt,name=founding_shard_count,json=foundingShardCount,proto3" json:"founding_shard_count,omitempty"`
@@ -548,7 +548,7 @@ type Node struct {
 	// It has another cluster key than the contacted node, so they reject each other's tokens.
 	OtherClusterKey bool `protobuf:"varint,15,opt,name=other_cluster_key,json=otherClusterKey,proto3" json:"other_cluster_key,omitempty"`
 	// Whether requests need grants there. If not, everyone who reaches it may read and change everything. Unset if it did
-	// not respond, or has an older version.
+	// not respond.
 	AccessControl *bool `protobuf:"varint,16,opt,name=access_control,json=accessControl,proto3,oneof" json:"access_control,omitempty"`
 	// Why it cannot load its changed certificate files. It continues to use the previous ones.
 	CertificateProblem string `protobuf:"bytes,17,opt,name=certificate_problem,json=certificateProblem,proto3" json:"certificate_problem,omitempty"`
@@ -556,7 +556,7 @@ type Node struct {
 	Zone string `protobuf:"bytes,18,opt,name=zone,proto3" json:"zone,omitempty"`
 	// Whether an operator has removed it, and its replicas are still moving away.
 	Leaving bool `protobuf:"varint,19,opt,name=leaving,proto3" json:"leaving,omitempty"`
-	// Unset if it did not respond, or has an older version. A caller without the grant `observe` gets only `encrypted`.
+	// Unset if it did not respond. A caller without the grant `observe` gets only `encrypted`.
 	Encryption *NodeEncryption `protobuf:"bytes,20,opt,name=encryption,proto3" json:"encryption,omitempty"`
 	// The names of its background tasks that keep failing. ListTasks has their errors.
 	FailingTasks []string `protobuf:"bytes,21,rep,name=failing_tasks,json=failingTasks,proto3" json:"failing_tasks,omitempty"`
@@ -1944,7 +1944,7 @@ func (*GetPlacementRequest) Descriptor() ([]byte, []int) {
 // The view of the contacted node, which may be some seconds old.
 type GetPlacementResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// False below release level 3, and in the first seconds of a region. Every node then hosts every shard.
+	// False in the first seconds of a region. Every node then hosts every shard.
 	Placed bool `protobuf:"varint,1,opt,name=placed,proto3" json:"placed,omitempty"`
 	// How many nodes should host each shard; 0 unless `placed`.
 	Replicas uint32 `protobuf:"varint,2,opt,name=replicas,proto3" json:"replicas,omitempty"`
@@ -3374,7 +3374,7 @@ func (x *RenewDataKeysResponse) GetNodes() []*NodeKeyChange {
 type NodeKeyChange struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	NodeId uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// The state afterwards. Unset if the node did not respond, or has an older version.
+	// The state afterwards. Unset if the node did not respond.
 	Encryption *NodeEncryption `protobuf:"bytes,2,opt,name=encryption,proto3" json:"encryption,omitempty"`
 	// Why the node has not confirmed the change; empty if it has, or is not encrypted.
 	Error         string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`

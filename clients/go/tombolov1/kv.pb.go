@@ -1053,7 +1053,7 @@ type ScanRequest struct {
 	KeysOnly     bool             `protobuf:"varint,9,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	SessionToken []byte           `protobuf:"bytes,10,opt,name=session_token,json=sessionToken,proto3" json:"session_token,omitempty"`
 	// Lists one level of a key tree. A key that has these bytes after `prefix` is cut after their first occurrence, and
-	// each such common prefix is one result, with `is_prefix`. Nodes before release 0.5 ignore this field.
+	// each such common prefix is one result, with `is_prefix`.
 	Delimiter     []byte `protobuf:"bytes,11,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1668,7 +1668,7 @@ type PutRequest struct {
 	// DEADLINE_EXCEEDED and the write's dot, but the write is committed.
 	AckRegions uint32 `protobuf:"varint,9,opt,name=ack_regions,json=ackRegions,proto3" json:"ack_regions,omitempty"`
 	// For writing back what was read: accepts a document, and keeps siblings, beyond the limits of one write,
-	// as the concurrent writes of regions produce them. Has no effect below release level 3.
+	// as the concurrent writes of regions produce them.
 	Oversized bool `protobuf:"varint,30,opt,name=oversized,proto3" json:"oversized,omitempty"`
 	// The client by which `history` and `undo` know this write, instead of that of `request_id`. Zero names none.
 	// Ignored below release level 6.
@@ -2111,9 +2111,7 @@ type Operation struct {
 	Action isOperation_Action `protobuf_oneof:"action"`
 	// The deadline of the elements that `counter_add`, `set_add`, `assign` or `enable` writes; by default, that
 	// of the namespace's policy. A counter keeps the first deadline that it gets. With `merge_patch`, the new
-	// deadline of the whole document, which otherwise keeps its own. Documents, and namespaces without a policy,
-	// need release level 3. Servers below release level 2 may ignore it, so check
-	// `GetClusterResponse.level` first.
+	// deadline of the whole document, which otherwise keeps its own.
 	//
 	// Types that are valid to be assigned to Expiration:
 	//
@@ -2335,7 +2333,7 @@ type Operation_MergePatch struct {
 
 type Operation_CounterTouch struct {
 	// Gives a counter the deadline in `expiration`, and keeps its sum. Fails with reason TYPE_MISMATCH if there is
-	// no counter. Needs release level 3.
+	// no counter.
 	CounterTouch *Touch `protobuf:"bytes,16,opt,name=counter_touch,json=counterTouch,proto3,oneof"`
 }
 
@@ -2810,8 +2808,8 @@ type Check_ReplacesInPlace struct {
 
 type Check_KeysAtMost struct {
 	// `key` is a prefix with a whole hash tag, and at most so many of its keys have a value. Together with a check
-	// `context_current` for each key of a scan, it fails after any change of what the scan has returned. Needs release
-	// level 5, and the rule `lww`, `siblings` or `json`.
+	// `context_current` for each key of a scan, it fails after any change of what the scan has returned. Needs
+	// the rule `lww`, `siblings` or `json`.
 	KeysAtMost *KeysAtMost `protobuf:"bytes,8,opt,name=keys_at_most,json=keysAtMost,proto3,oneof"`
 }
 
@@ -3246,8 +3244,7 @@ func (*Touch) Descriptor() ([]byte, []int) {
 type CommitRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Namespace string                 `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	// At most 1,024 checks and 128 writes; below release level 5, 128 in total. Their keys need one shard below release
-	// level 4, for bounded counters, and with `replaces_in_place`.
+	// At most 1,024 checks and 128 writes. Their keys need one shard for bounded counters, and with `replaces_in_place`.
 	Checks       []*Check   `protobuf:"bytes,2,rep,name=checks,proto3" json:"checks,omitempty"`
 	Writes       []*Write   `protobuf:"bytes,3,rep,name=writes,proto3" json:"writes,omitempty"`
 	RequestId    *RequestId `protobuf:"bytes,4,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -3498,7 +3495,7 @@ type CommitResponse struct {
 	// In the order of the request's writes; empty if not committed.
 	Results  []*WriteResult `protobuf:"bytes,4,rep,name=results,proto3" json:"results,omitempty"`
 	Revision *Revision      `protobuf:"bytes,5,opt,name=revision,proto3" json:"revision,omitempty"`
-	// After a failed check of an `attempt`, from release 0.5 on. Begin the next attempt without a pause, and pass this.
+	// After a failed check of an `attempt`. Begin the next attempt without a pause, and pass this.
 	Turn []byte `protobuf:"bytes,6,opt,name=turn,proto3" json:"turn,omitempty"`
 	// An older transaction still has the turn. Send the same commit again without a pause, with the same request id and
 	// this `turn`. It says nothing about an earlier copy whose outcome is unknown. To stop waiting, send it without `can_wait`.

@@ -59,7 +59,7 @@ type KvServiceClient interface {
 	// reads that are not linearizable may see it arrive in parts, unless its keys have one hash tag.
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
 	// Gives a value or a counter a new time to live. It never overwrites a write or undoes a deletion in this region.
-	// Needs grants to read and write the key, and release 0.5. It has no request id, because a repeat does no harm.
+	// Needs grants to read and write the key. It has no request id, because a repeat does no harm.
 	Touch(ctx context.Context, in *TouchRequest, opts ...grpc.CallOption) (*TouchResponse, error)
 	// Waits until other regions have applied the writes of one namespace that a session token covers.
 	// Otherwise fails with DEADLINE_EXCEEDED, reason REPLICATION_PENDING, and the regions that lack some.
@@ -281,7 +281,7 @@ type KvServiceServer interface {
 	// reads that are not linearizable may see it arrive in parts, unless its keys have one hash tag.
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
 	// Gives a value or a counter a new time to live. It never overwrites a write or undoes a deletion in this region.
-	// Needs grants to read and write the key, and release 0.5. It has no request id, because a repeat does no harm.
+	// Needs grants to read and write the key. It has no request id, because a repeat does no harm.
 	Touch(context.Context, *TouchRequest) (*TouchResponse, error)
 	// Waits until other regions have applied the writes of one namespace that a session token covers.
 	// Otherwise fails with DEADLINE_EXCEEDED, reason REPLICATION_PENDING, and the regions that lack some.

@@ -41,9 +41,9 @@ const (
 	Rule_RULE_FLAG     Rule = 6
 	Rule_RULE_MAX      Rule = 7
 	Rule_RULE_MIN      Rule = 8
-	// A counter that never falls below zero, even during a partition. Needs release level 2.
+	// A counter that never falls below zero, even during a partition.
 	Rule_RULE_BOUNDED Rule = 9
-	// JSON documents, which are put and read as text, and merge field by field. Needs release level 2.
+	// JSON documents, which are put and read as text, and merge field by field.
 	Rule_RULE_JSON Rule = 10
 )
 
@@ -1969,7 +1969,7 @@ func (x *GetSealingKeysRequest) GetPrefix() []byte {
 
 type GetSealingKeysResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// That of this region, and those of the other holders that have answered. None below release level 3.
+	// That of this region, and those of the other holders that have answered.
 	Keys          []*SealingKey `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

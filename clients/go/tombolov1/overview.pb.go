@@ -721,10 +721,9 @@ type RegionReport struct {
 	History []*Sample `protobuf:"bytes,14,rep,name=history,proto3" json:"history,omitempty"`
 	// Keys with several values, which wait for someone to settle them.
 	OpenConflicts uint64 `protobuf:"varint,15,opt,name=open_conflicts,json=openConflicts,proto3" json:"open_conflicts,omitempty"`
-	// Only with `include_nodes`. Absent in the reports of earlier releases.
-	Placement *GetPlacementResponse `protobuf:"bytes,16,opt,name=placement,proto3" json:"placement,omitempty"`
-	// Absent in the reports of earlier releases.
-	Split         *SplitProgress `protobuf:"bytes,17,opt,name=split,proto3" json:"split,omitempty"`
+	// Only with `include_nodes`.
+	Placement     *GetPlacementResponse `protobuf:"bytes,16,opt,name=placement,proto3" json:"placement,omitempty"`
+	Split         *SplitProgress        `protobuf:"bytes,17,opt,name=split,proto3" json:"split,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1027,7 +1026,7 @@ type NodeOverview struct {
 	Node *Node `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	// The number of shards that it leads.
 	ShardsLed uint32 `protobuf:"varint,2,opt,name=shards_led,json=shardsLed,proto3" json:"shards_led,omitempty"`
-	// The space that it may still use. Absent if it did not respond, or has an older version.
+	// The space that it may still use. Absent if it did not respond.
 	DiskFreeBytes *uint64 `protobuf:"varint,3,opt,name=disk_free_bytes,json=diskFreeBytes,proto3,oneof" json:"disk_free_bytes,omitempty"`
 	// The start of its process. Absent in the same cases.
 	StartTime *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=start_time,json=startTime,proto3" json:"start_time,omitempty"`

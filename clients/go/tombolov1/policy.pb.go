@@ -347,7 +347,6 @@ func (RegionEffect) EnumDescriptor() ([]byte, []int) {
 	return file_tombolo_v1_policy_proto_rawDescGZIP(), []int{5}
 }
 
-// Needs release level 2 in all regions. Earlier servers ignore it.
 type NamespacePolicy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Required, so that an omission cannot add holders.
@@ -371,10 +370,10 @@ type NamespacePolicy struct {
 	Schema *Attachment `protobuf:"bytes,11,opt,name=schema,proto3" json:"schema,omitempty"`
 	// A WebAssembly module that merges the siblings of a key.
 	Merge *Attachment `protobuf:"bytes,12,opt,name=merge,proto3" json:"merge,omitempty"`
-	// Whether every node of every holder must encrypt its files. Needs release level 3, and names in `regions`.
+	// Whether every node of every holder must encrypt its files. Needs names in `regions`.
 	// An update of the whole policy that omits it keeps the present value. Responses have it only if it is true.
 	RequireEncryption *bool `protobuf:"varint,13,opt,name=require_encryption,json=requireEncryption,proto3,oneof" json:"require_encryption,omitempty"`
-	// Needs release level 5, and RULE_LWW, RULE_SIBLINGS or RULE_JSON. An update of the whole policy that omits it keeps the present
+	// Needs RULE_LWW, RULE_SIBLINGS or RULE_JSON. An update of the whole policy that omits it keeps the present
 	// indexes. Responses have it only if there are some.
 	Indexes       *Indexes `protobuf:"bytes,14,opt,name=indexes,proto3" json:"indexes,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -966,8 +965,8 @@ type ReplicationSchedule struct {
 	BytesPerSecond uint64 `protobuf:"varint,2,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
 	// The time between two transfers. Without it, changes are sent as they are written.
 	Interval *durationpb.Duration `protobuf:"bytes,3,opt,name=interval,proto3" json:"interval,omitempty"`
-	// A shard refuses writes with LAG_EXCEEDED while it has a write of this age that no other holder has. Needs release
-	// level 5. An update of the whole policy or schedule that omits it keeps the present value; 0 removes it.
+	// A shard refuses writes with LAG_EXCEEDED while it has a write of this age that no other holder has.
+	// An update of the whole policy or schedule that omits it keeps the present value; 0 removes it.
 	MaxLag        *durationpb.Duration `protobuf:"bytes,4,opt,name=max_lag,json=maxLag,proto3" json:"max_lag,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

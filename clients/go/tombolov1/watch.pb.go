@@ -429,7 +429,7 @@ type WatchRequest struct {
 	// Needs a leader in each shard.
 	Linearizable bool `protobuf:"varint,11,opt,name=linearizable,proto3" json:"linearizable,omitempty"`
 	// When a shard splits, its changes continue in the children, without a snapshot. The client must store the shard
-	// with each key, and must not keep one copy for each shard. Ignored below release level 4.
+	// with each key, and must not keep one copy for each shard.
 	ContinueAtSplits bool `protobuf:"varint,12,opt,name=continue_at_splits,json=continueAtSplits,proto3" json:"continue_at_splits,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache

@@ -63,7 +63,7 @@ class Region:
             nodes = [{"node_id": node, "client_address": it} for node, it in enumerate(self.addresses, 1)]
             leaders = [{"shard": shard, "leader_node_id": shard + 1, "term": 1} for shard in (0, 1)]
             identity = {"cluster_id": "fake", "region": self.name, "founding_id": self.founding_id}
-            return {**identity, "shard_count": 2, "nodes": nodes, "leaders": leaders, "level": 1}
+            return {**identity, "shard_count": 2, "nodes": nodes, "leaders": leaders, "level": 5}
         return {"namespace": self.namespace} if method == "GetNamespace" else {}
 
 

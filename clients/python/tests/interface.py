@@ -202,8 +202,7 @@ def breaks(released: Listing, current: Listing) -> list[str]:
 
 def examples(root: Path) -> str:
     """The examples in the documentation, as one program."""
-    # Releases before 0.5 have all examples in the guide.
-    texts = [(root / page).read_text() for page in PAGES if page != REFERENCE or (root / page).exists()]
+    texts = [(root / page).read_text() for page in PAGES]
     return "\n".join(it for text in texts for it in re.findall(r"^```python\n(.*?)^```", text, re.S | re.M))
 
 

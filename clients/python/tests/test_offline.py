@@ -7,7 +7,7 @@ import pytest
 import generate
 import tombolo
 from support import ROOT
-from tombolo import _methods, _status
+from tombolo import _methods
 from tombolo._config import is_loopback
 from tombolo._topology import Topology, hash_tag, shard_of
 
@@ -39,11 +39,6 @@ def test_the_hash_matches_the_vectors_of_the_server():
         assert [shard_of(key.encode(), count) for count in (1, 4, 16, 1024)] == list(map(int, vectors[int(row)]))
     for key, tag in tags:
         assert hash_tag(key.encode()) == tag.encode()
-
-
-def test_the_same_reasons_rule_out_an_effect_as_in_rust():
-    listed = re.search(r"const REJECTIONS.*?= \[(.*?)\]", (ROOT / "src/client/retry.rs").read_text(), re.DOTALL)
-    assert set(re.findall(r'"(\w+)"', listed[1])) == _status.REJECTIONS
 
 
 def test_every_method_exists():

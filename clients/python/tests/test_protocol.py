@@ -112,8 +112,12 @@ FAILURES = {
     ),
     "no trailers": ([BEGIN, replace(message(), flags=wire.END_STREAM)], "UNKNOWN", REPEATED_IN_DOUBT),
     "no status": ([BEGIN, message(), headers({"a": "b"}, wire.END_STREAM)], "UNKNOWN", REPEATED_IN_DOUBT),
-    "a reason": ([trailers(14, GRPC | details("NO_LEADER"))], "NO_LEADER", REPEATED),
-    "a foreign reason": ([trailers(14, GRPC | details("NO_LEADER", "proxy"))], "UNAVAILABLE", REPEATED_IN_DOUBT),
+    "a reason": ([trailers(14, GRPC | details("NO_LEADER", retry="safe"))], "NO_LEADER", REPEATED),
+    "a foreign reason": (
+        [trailers(14, GRPC | details("NO_LEADER", "proxy", retry="safe"))],
+        "UNAVAILABLE",
+        REPEATED_IN_DOUBT,
+    ),
     "malformed details": ([trailers(14, GRPC | {"grpc-status-details-bin": "a"})], "UNAVAILABLE", REPEATED_IN_DOUBT),
     "a message like the client's": (
         [trailers(14, GRPC | {"grpc-message": "the request was not sent"})],

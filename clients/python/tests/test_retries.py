@@ -13,7 +13,7 @@ from tombolo import Batch, Session
 from tombolo._topology import shard_of
 
 UNKNOWN = Failure("UNAVAILABLE", "OUTCOME_UNKNOWN", {"write": "may stand"})
-ISOLATED = Failure("UNAVAILABLE", "REGION_ISOLATED")
+ISOLATED = Failure("UNAVAILABLE", "REGION_ISOLATED", {"retry": "safe"})
 BROKEN = Failure("UNAVAILABLE")
 HOME_IN_US = {"regions": {"all": True}, "writes": {"homes": [{"region": "us"}]}}
 
@@ -65,7 +65,7 @@ def test_a_commit_whose_shard_has_split_is_sent_to_each_child(us, db, deletes):
 def test_writes_go_to_the_leader_and_follow_a_redirect(us, db):
     db.put("", "shard 0")
     db.put("hello", "shard 1")
-    us.script["Put"] = [Failure("UNAVAILABLE", "NOT_LEADER", {"leader": us.addresses[0]}), {}]
+    us.script["Put"] = [Failure("UNAVAILABLE", "NOT_LEADER", {"retry": "safe", "leader": us.addresses[0]}), {}]
     db.put("hello", "moved")
     assert [call.node for call in us.received["Put"]] == [1, 2, 2, 1]
     for call in us.received["Put"]:
@@ -189,16 +189,10 @@ def test_a_write_without_a_connection_has_no_effect(us, db):
 
 
 def test_a_call_without_a_request_id_is_repeated_only_after_a_rejection(us, db):
-    us.script["DeleteNamespace"] = [Failure("UNAVAILABLE", "NO_LEADER"), BROKEN, {}]
+    us.script["DeleteNamespace"] = [Failure("UNAVAILABLE", "NO_LEADER", {"retry": "safe"}), BROKEN, {}]
     with pytest.raises(tombolo.OutcomeUnknownError) as raised:
         db.delete_namespace("n")
     assert (raised.value.request_id, len(us.received["DeleteNamespace"])) == (None, 2)
-
-
-def test_a_policy_is_not_sent_to_a_region_that_would_ignore_it(us, db):
-    with pytest.raises(tombolo.PreconditionError, match="UPGRADE_NEEDED"):
-        db.create_namespace("n", holders=["us"])
-    assert "CreateNamespace" not in us.received
 
 
 def test_a_region_that_was_created_again_is_not_adopted(us, db):
@@ -273,7 +267,6 @@ def test_a_watch_whose_credentials_have_ended_connects_once_more(us, db):
 
 def test_the_touch_of_a_document_checks_that_it_has_not_expired(us, db):
     us.namespace["rule"] = "RULE_JSON"
-    us.script["GetCluster"] = [us.reply("GetCluster") | {"level": 2}]
     us.script["Get"] = [{"versions": [{"dot": {"seq": 1}, "value": {"data": b"{}"}}], "context": b"seen"}]
     us.script["Commit"] = [{"committed": True, "results": [{"dot": {"seq": 2}}]}]
     assert db.touch("k", 60, force=True)
@@ -371,14 +364,6 @@ def test_requests_carry_the_current_span(us, db, mode):
     db.get("k")
     assert us.received["BatchGet"][0].metadata["traceparent"] == f"00-{0xAB:032x}-{0xCD:016x}-01"
     assert "traceparent" not in us.received["Get"][0].metadata
-
-
-def test_a_deadline_of_a_typed_value_is_not_sent_to_an_earlier_release(us, db, world):
-    expiring = Batch().mutate("k", tombolo.Operations().incr(ttl=60))
-    for call in (lambda: db.incr("k", ttl=60), lambda: db.commit(expiring), lambda: world.sadd("k", "a", ttl=60)):
-        with pytest.raises(tombolo.PreconditionError, match="UPGRADE_NEEDED"):
-            call()
-    assert not {"Mutate", "Commit"} & us.received.keys()
 
 
 def test_a_key_that_a_batch_has_not_merged_is_read_alone(us, db):

@@ -79,13 +79,6 @@ def test_ctrl_c_releases_what_may_have_been_taken(us, connect):
     eventually(lambda: last_action(us) == "delete")
 
 
-def test_an_old_server_grants_no_global_lock(us, connect, mode):
-    us.script["Commit"] = [COMMITTED]
-    with pytest.raises(tombolo.PreconditionError, match="release level 3"):
-        connect(mode, us.addresses).lock("l", global_=True).acquire()
-    eventually(lambda: last_action(us) == "delete")
-
-
 def test_a_watch_has_no_limit_by_default(us, connect, mode, monkeypatch):
     module = tombolo._sync.watch if mode == "sync" else tombolo._async.watch
     now = module.monotonic

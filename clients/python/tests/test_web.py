@@ -7,8 +7,6 @@ import pytest
 
 import tombolo
 from tombolo import _encode as encode
-from tombolo._proto import kv_pb2
-from tombolo._sync import reads
 
 
 def pages(db: Any, prefix: str, **options: Any) -> list[list[tuple[str, bool]]]:
@@ -43,16 +41,6 @@ def test_a_delimiter_lists_one_level(db: Any, key: str) -> None:
     assert [bool(entry) for entry in db.scan(f"{key}/", delimiter="/")] == [True] * 3
     assert pages(db, f"{key}/", delimiter="/") == [[("a", False), ("b/", True)], [("c/", True)]]
     assert pages(db, f"{key}/", delimiter="/", reverse=True) == [[("c/", True), ("b/", True)], [("a", False)]]
-
-
-def test_a_server_that_ignores_the_delimiter_is_noticed() -> None:
-    request = kv_pb2.ScanRequest(prefix=b"a/", delimiter=b"/")
-    reply = kv_pb2.ScanResponse(results=[kv_pb2.KeyResult(key=b"a/b"), kv_pb2.KeyResult(key=b"a/c/", is_prefix=True)])
-    reads._check_delimiter(request, reply)
-    reply.results.add(key=b"a/d/")
-    with pytest.raises(tombolo.PreconditionError, match=r"release 0\.5") as raised:
-        reads._check_delimiter(request, reply)
-    assert raised.value.reason == "NODE_TOO_OLD"
 
 
 def test_all_clients_derive_the_same_request_id() -> None:

@@ -45,9 +45,9 @@ def trailers(status: object, fields: dict[str, str] | None = None) -> Frame:
     return headers({**(fields or {}), "grpc-status": str(status)}, END_STREAM)
 
 
-def details(reason: str, domain: str = "tombolo") -> dict[str, str]:
+def details(reason: str, domain: str = "tombolo", **metadata: str) -> dict[str, str]:
     status = status_pb2.Status()
-    status.details.add().Pack(error_details_pb2.ErrorInfo(reason=reason, domain=domain))
+    status.details.add().Pack(error_details_pb2.ErrorInfo(reason=reason, domain=domain, metadata=metadata))
     return {"grpc-status-details-bin": base64.b64encode(status.SerializeToString()).decode()}
 
 

@@ -58,7 +58,3 @@ export function invalid(message: string, reason = 'REQUEST_INVALID'): TomboloErr
 export function refused(reason: string, message: string): TomboloError {
   return new TomboloError({ code: 'FAILED_PRECONDITION', reason, message });
 }
-
-export function tooOld(cause: string): TomboloError {
-  return refused('NODE_TOO_OLD', `this call needs release 0.5 or later on every node: ${cause}`);
-}

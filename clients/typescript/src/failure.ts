@@ -1,6 +1,6 @@
 /** Decides what a failed attempt means: whether another can help, and whether a write may have been applied. Pure. */
 
-import { type ErrorFields, type Outcome, TomboloError, tooOld } from './error.js';
+import { type ErrorFields, type Outcome, TomboloError } from './error.js';
 
 /** A failed attempt. The outcome of its error is that of a write. */
 export class Failure extends Error {
@@ -25,16 +25,6 @@ const REFUSALS = new Set([
   'UNAUTHENTICATED',
   'UNIMPLEMENTED',
 ]);
-/** For nodes before release 0.5, which send no `retry`: the codes and reasons after which a repeat can help. */
-const TRANSIENT = new Set([
-  'CANCELLED',
-  'DEADLINE',
-  'OVERLOADED',
-  'STORAGE_FAILED',
-  'UNAVAILABLE',
-  'USER_LIMIT_REACHED',
-  'WATCH_TOO_SLOW',
-]);
 
 function outcomeOf({ code, reason, details = {} }: ErrorFields): Outcome {
   if (details.write === 'stands' || reason === 'ACK_REGIONS_PENDING') return 'committed';
@@ -52,13 +42,9 @@ export function isTransient({ code }: TomboloError): boolean {
 export function ofError(fields: ErrorFields): Failure {
   const { code, reason, details = {} } = fields;
   let { message } = fields;
-  const isUnknownToNode =
-    reason === 'ROUTE_NOT_FOUND' || (reason === 'REQUEST_INVALID' && message.includes('no such field'));
-  if (isUnknownToNode && details.retry === undefined) return new Failure(tooOld(message), false);
   if (reason === 'ROUTE_NOT_FOUND') message += '; the node may run an older version';
   if (reason === 'HTTP_OFF' || reason === 'HTTP_READ_ONLY') message += '; this client needs `api.http = "full"`';
-  const mayRecover =
-    details.retry === undefined ? !reason || TRANSIENT.has(code) || TRANSIENT.has(reason) : details.retry !== 'never';
+  const mayRecover = details.retry !== 'never';
   return new Failure(new TomboloError({ code, reason, message, details, outcome: outcomeOf(fields) }), mayRecover);
 }
 

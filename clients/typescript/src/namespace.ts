@@ -5,7 +5,7 @@ import { type Call, type Caller, type CallOptions, TIMEOUT_MAX_MS } from './call
 import type { Check, Commit, CommitResult, Operation, Write, WriteResult } from './commit.js';
 import { decodeCommit, encodeCommit } from './commit.js';
 import { Entry } from './entry.js';
-import { amended, hasReason, invalid, refused, TomboloError, tooOld } from './error.js';
+import { amended, hasReason, invalid, refused, TomboloError } from './error.js';
 import { isTransient } from './failure.js';
 import { Mirror, type MirrorOptions } from './mirror.js';
 import type { Query } from './nodes.js';
@@ -59,14 +59,6 @@ async function* allPages(options: Paging, call: 'scan' | 'query', read: (part: P
 
 function encodeConsistency(level: Consistency = 'linearizable'): string {
   return typeof level === 'string' ? level : `stale:${duration(level.maxStaleness, 'maxStaleness')}`;
-}
-
-/** A node before release 0.5 ignores the delimiter of a scan that another node forwards. */
-function expectCut(entries: Entry[], prefix: Bytes, delimiter: Bytes): void {
-  const [start, bytes] = [Buffer.byteLength(prefix), wire.toBuffer(delimiter, 'delimiter')];
-  if (bytes.length > 0 && entries.some((it) => !it.isPrefix && it.keyBytes.includes(bytes, start))) {
-    throw tooOld('a node has ignored the delimiter');
-  }
 }
 
 function conditionsOf(key: Bytes, { ifAbsent, ifPresent, ifEquals, ifUnchanged }: WriteOptions): Check[] {
@@ -228,7 +220,6 @@ export class Namespace {
     };
     const reply = await this.#call<wire.ScanResponse>('', { query, purpose: this.#toRead(prefix, options) }, options);
     const entries = (await this.#complete(reply.results, options, rest)).map((it) => new Entry(it));
-    expectCut(entries, prefix, delimiter ?? '');
     return {
       entries: entries.filter((it) => it.exists || it.isPrefix),
       next: wire.urlSafe(reply.pageToken) || undefined,

@@ -13,7 +13,7 @@ import { type Data, expectFields, list, toData } from './arguments.js';
 import type { CallOptions } from './call.js';
 import type { Commit, Operation, Write } from './commit.js';
 import { type Entry, Value } from './entry.js';
-import { amended, hasReason, invalid, TomboloError } from './error.js';
+import { amended, invalid, TomboloError } from './error.js';
 import { backoff, pause, within } from './time.js';
 import { isWithin, Reads, type Source, type TransactionScanOptions } from './transaction-reads.js';
 import { base64, type Bytes, type CommitResponse, toBuffer } from './wire.js';
@@ -189,12 +189,6 @@ async function sendInTurn(
     if (keepWaiting) [fields.turn, fields.canWait] = [turn, canWait()];
     return keepWaiting;
   };
-  const reply = await store.commit(commit, { fields, goesOn }).catch((error: unknown) => {
-    // Release 0.5 refuses the field.
-    const isUnknownField = hasReason(error, 'REQUEST_INVALID') && String(error).includes('canWait');
-    if (!(isUnknownField && error instanceof TomboloError && error.outcome === 'not-applied')) throw error;
-    fields.canWait = undefined;
-    return store.commit(commit, { fields, goesOn });
-  });
+  const reply = await store.commit(commit, { fields, goesOn });
   return [reply, duration + Math.max(0, performance.now() - sent - (reply.waitedMs ?? 0))];
 }

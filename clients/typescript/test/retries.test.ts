@@ -76,8 +76,6 @@ const HISTORIES: [name: string, answers: Answer[], outcome: Outcome][] = [
   ['a refusal of a proxy', [reply({}, 413)], 'not-applied'],
   ['an internal error', [refuse('INTERNAL', 'INTERNAL', { retry: 'never', write: 'may stand' })], 'unknown'],
   ['pending replication', [hangUp, pending], 'committed'],
-  ['an old node that is unavailable', [refuse('UNAVAILABLE', 'NO_QUORUM', {}), diskFull], 'unknown'],
-  ['an old node with a full disk', [refuse('RESOURCE_EXHAUSTED', 'DISK_FULL', {})], 'not-applied'],
 ];
 for (const [name, answers, outcome] of HISTORIES) {
   test(`after ${name}, the outcome is ${outcome}`, async (t) => {
@@ -209,15 +207,10 @@ test('incr reads the counter if the reply has no sum', async (t) => {
 test('errors name the release or the setting that is missing', async (t) => {
   const { keys } = await keysOf(
     t,
-    refuse('NOT_FOUND', 'ROUTE_NOT_FOUND', {}),
-    reply({ code: 'INVALID_ARGUMENT', reason: 'REQUEST_INVALID', message: 'there is no such field', details: {} }, 400),
-    reply({ results: [{ key: 'a/b', versions: [version({ data: '' })], context: '' }], pageToken: '' }),
+    refuse('NOT_FOUND', 'ROUTE_NOT_FOUND', { retry: 'never' }),
     refuse('PERMISSION_DENIED', 'HTTP_OFF', { retry: 'never' }),
   );
-  await assert.rejects(keys.touch('k', 1000), /release 0\.5/);
-  const tooOld = { reason: 'NODE_TOO_OLD', message: /release 0\.5/ };
-  await assert.rejects(keys.page({ delimiter: '/' }), tooOld);
-  await assert.rejects(keys.page({ delimiter: '/' }), tooOld);
+  await assert.rejects(keys.touch('k', 1000), /may run an older version/);
   await assert.rejects(keys.get('k'), /api\.http = "full"/);
 });
 
@@ -261,17 +254,15 @@ test('a transaction passes its turn on, and does not run again after an unknown 
   );
 });
 
-test('a transaction waits with one request id, and without `canWait` at a node of release 0.5', async (t) => {
+test('a transaction waits with one request id', async (t) => {
   const wait = reply({ committed: false, failedChecks: [], results: [], turn: 'TURN', keepWaiting: true });
-  const message = 'attempt.canWait: there is no such field';
-  const unknown = reply({ code: 'INVALID_ARGUMENT', reason: 'REQUEST_INVALID', message, details: { retry: 'never' } }, 400);
-  const { keys, received } = await keysOf(t, wait, unknown, committed);
+  const { keys, received } = await keysOf(t, wait, committed);
   await keys.transaction((tx) => {
     tx.put('k', 'v');
   });
   assert.deepEqual(
     received.map((it) => [it.body.attempt?.turn, it.body.attempt?.canWait]),
-    [['', true], ['TURN', true], ['TURN', undefined]],
+    [['', true], ['TURN', true]],
   );
   assert.deepEqual(received[0]?.body.requestId, received[1]?.body.requestId);
 });

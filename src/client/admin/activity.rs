@@ -10,7 +10,7 @@ impl Admin {
     /// Returns request rates and latencies, the resources of each node, and the busiest shards.
     ///
     /// # Errors
-    /// As any read. Servers of earlier releases do not have this call.
+    /// As any read.
     pub async fn load(&self, request: v1::GetLoadRequest) -> Result<v1::GetLoadResponse> {
         call_any!(self, Safety::Idempotent, ActivityServiceClient, get_load, request)
     }
@@ -57,7 +57,7 @@ impl Admin {
     /// Lists the background tasks of each node, with their last pass and last error.
     ///
     /// # Errors
-    /// As [`load`](Self::load), and `Unimplemented` before release 0.5.
+    /// As [`load`](Self::load).
     pub async fn list_tasks(&self) -> Result<v1::ListTasksResponse> {
         let request = v1::ListTasksRequest {};
         call_any!(self, Safety::Idempotent, ActivityServiceClient, list_tasks, request)

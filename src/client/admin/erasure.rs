@@ -7,7 +7,6 @@ use tombolo_core::{
     erasure::{ErasureSet, Selection},
 };
 use tombolo_proto::v1::{self, erasure_service_client::ErasureServiceClient};
-use tonic::Code;
 
 use super::{Admin, PAGE_SIZE, call_any};
 use crate::client::Plan;
@@ -97,7 +96,7 @@ impl Admin {
     /// copies. If the reply has no erasure, the keys were too many for one call: call again.
     ///
     /// # Errors
-    /// As any write; the reason is `UPGRADE_NEEDED` below release level 5. Safe to repeat.
+    /// As any write. Safe to repeat.
     pub async fn erase(
         &self,
         namespace: impl Into<String>,
@@ -125,7 +124,7 @@ impl Admin {
     }
 
     /// Returns all erasures of a namespace that the contacted region has heard of, including finished ones. The
-    /// namespace is a name, or `#` and the id of one that may be deleted. A server of an earlier release has none.
+    /// namespace is a name, or `#` and the id of one that may be deleted.
     ///
     /// # Errors
     /// [`Error::NotFound`], or as any read.
@@ -139,16 +138,8 @@ impl Admin {
                 page_size: PAGE_SIZE,
                 page_token,
             };
-            let page = match call_any!(
-                self,
-                Safety::Idempotent,
-                ErasureServiceClient,
-                list_erasures,
-                request
-            ) {
-                Err(error) if is_first && error.code() == Code::Unimplemented => return Ok(all),
-                page => page?,
-            };
+            let page =
+                call_any!(self, Safety::Idempotent, ErasureServiceClient, list_erasures, request)?;
             if is_first {
                 all.set = ErasureSet::new(NamespaceId(page.namespace_id));
             }

@@ -10,7 +10,7 @@ impl Admin {
     /// Returns the hosts of each shard, the share of each node, and the running and blocked moves.
     ///
     /// # Errors
-    /// As any read. Servers of earlier releases do not have this call.
+    /// As any read.
     pub async fn placement(&self) -> Result<v1::GetPlacementResponse> {
         let request = v1::GetPlacementRequest {};
         call_any!(self, Safety::Idempotent, ClusterServiceClient, get_placement, request)
@@ -19,7 +19,7 @@ impl Admin {
     /// Sets how many nodes host each shard. The replicas are added or dropped in the background.
     ///
     /// # Errors
-    /// Below release level 3, and as any write. Idempotent.
+    /// As any write. Idempotent.
     pub async fn set_replicas(&self, replicas: u32) -> Result<()> {
         self.update_placement(Some(replicas), None).await
     }
@@ -27,7 +27,7 @@ impl Admin {
     /// Lets no replica begin to move by itself, not even from a lost node. Survives restarts.
     ///
     /// # Errors
-    /// Below release level 3, and as any write. Idempotent.
+    /// As any write. Idempotent.
     pub async fn pause_placement(&self) -> Result<()> {
         self.update_placement(None, Some(true)).await
     }
@@ -35,7 +35,7 @@ impl Admin {
     /// Lets replicas move by themselves again.
     ///
     /// # Errors
-    /// Below release level 3, and as any write. Idempotent.
+    /// As any write. Idempotent.
     pub async fn resume_placement(&self) -> Result<()> {
         self.update_placement(None, Some(false)).await
     }

@@ -6,74 +6,23 @@ use tombolo_proto::v1::{
     self, conflict_service_client::ConflictServiceClient,
     namespace_service_client::NamespaceServiceClient, region_service_client::RegionServiceClient,
 };
-use tonic::Code;
 
 use super::{Admin, PAGE_SIZE, call_any};
 use crate::error::{Error, Result};
 use crate::retry::Safety;
-
-/// The release level that has policies.
-const LEVEL: u32 = 2;
-/// The release level that has `replication.max_lag` and indexes.
-const MAX_LAG_LEVEL: u32 = 5;
-/// The release level that has `require_encryption`.
-const ENCRYPTION_LEVEL: u32 = 3;
 
 impl Admin {
     /// Creates a namespace, with a comment or as a dry run, and returns the warnings about its policy.
     /// Adds a request id if there is none.
     ///
     /// # Errors
-    /// As [`create`](Self::create). With a policy, the reason is `UPGRADE_NEEDED` if a region is too old.
+    /// As [`create`](Self::create).
     pub async fn create_with(
         &self,
         mut request: v1::CreateNamespaceRequest,
     ) -> Result<v1::CreateNamespaceResponse> {
-        if request.namespace.as_ref().is_some_and(|it| it.policy.is_some()) {
-            self.check_policy_support().await?;
-            self.check_settings_support(request.namespace.as_ref()).await?;
-        }
         request.request_id.get_or_insert_with(|| self.client.next_request_id());
         call_any!(self, Safety::Deduplicated, NamespaceServiceClient, create_namespace, request)
-    }
-
-    /// An earlier server would ignore a policy, and create the namespace in every region.
-    async fn check_policy_support(&self) -> Result<()> {
-        let v1::GetClusterResponse { region, level, .. } = self.cluster().await?;
-        if LEVEL <= level {
-            match self.namespace_status("default").await {
-                Err(error) if error.code() == Code::Unimplemented => {}
-                result => return result.map(drop),
-            }
-        }
-        let text = format!(
-            "namespace policies need release level {LEVEL} in all regions, but `{region}` does not \
-             support them yet"
-        );
-        Err(Error::refused("UPGRADE_NEEDED", text).with_metadata("regions", &region))
-    }
-
-    /// An earlier server would write the policy without these settings.
-    async fn check_settings_support(&self, namespace: Option<&v1::Namespace>) -> Result<()> {
-        let Some(policy) = namespace.and_then(|it| it.policy.as_ref()) else { return Ok(()) };
-        let max_lag = policy.replication.and_then(|schedule| schedule.max_lag);
-        let (setting, needed) = if max_lag.is_some_and(|lag| lag != Default::default()) {
-            ("replication.max_lag", MAX_LAG_LEVEL)
-        } else if policy.indexes.as_ref().is_some_and(|indexes| !indexes.by_name.is_empty()) {
-            ("indexes", MAX_LAG_LEVEL)
-        } else if policy.require_encryption() {
-            ("require_encryption", ENCRYPTION_LEVEL)
-        } else {
-            return Ok(());
-        };
-        let v1::GetClusterResponse { region, level, .. } = self.cluster().await?;
-        if needed <= level {
-            return Ok(());
-        }
-        let text = format!(
-            "`{setting}` needs release level {needed} in all regions, but `{region}` has level {level}"
-        );
-        Err(Error::refused("UPGRADE_NEEDED", text).with_metadata("regions", &region))
     }
 
     /// Writes the next version of a namespace's policy. Adds a request id if there is none.
@@ -86,7 +35,6 @@ impl Admin {
         &self,
         mut request: v1::UpdateNamespaceRequest,
     ) -> Result<v1::UpdateNamespaceResponse> {
-        self.check_settings_support(request.namespace.as_ref()).await?;
         request.request_id.get_or_insert_with(|| self.client.next_request_id());
         call_any!(self, Safety::Deduplicated, NamespaceServiceClient, update_namespace, request)
     }
@@ -174,7 +122,6 @@ impl Admin {
     }
 
     /// Returns encryption keys for the readers of a prefix, which each holder erases with the namespace.
-    /// None below release level 3.
     ///
     /// # Errors
     /// As a scan of the prefix.
@@ -184,11 +131,8 @@ impl Admin {
         prefix: bytes::Bytes,
     ) -> Result<Vec<v1::SealingKey>> {
         let request = v1::GetSealingKeysRequest { name: name.into(), prefix };
-        match call_any!(self, Safety::Idempotent, NamespaceServiceClient, get_sealing_keys, request)
-        {
-            Err(error) if error.code() == Code::Unimplemented => Ok(Vec::new()),
-            reply => Ok(reply?.keys),
-        }
+        Ok(call_any!(self, Safety::Idempotent, NamespaceServiceClient, get_sealing_keys, request)?
+            .keys)
     }
 
     /// Returns the schema or the module that a namespace's policy names by this hash.
@@ -266,7 +210,7 @@ impl Admin {
     /// present home instead of waiting for it.
     ///
     /// # Errors
-    /// [`Error::Precondition`] below release level 3, or while a region that may have changes of the
+    /// [`Error::Precondition`] while a region that may have changes of the
     /// catalog is neither connected nor fenced. Idempotent.
     pub async fn move_catalog(
         &self,

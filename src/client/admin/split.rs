@@ -53,7 +53,7 @@ impl Admin {
     /// Returns how far each region has split its shards, and what it waits for.
     ///
     /// # Errors
-    /// As any read. Servers of earlier releases do not have this call.
+    /// As any read.
     pub async fn split_status(&self) -> Result<v1::GetSplitResponse> {
         let request = v1::GetSplitRequest {};
         call_any!(self, Safety::Idempotent, OverviewServiceClient, get_split, request)

@@ -45,22 +45,13 @@ impl Lease {
     pub(super) async fn take(self) -> Result<Grant> {
         let mut sent = Instant::now();
         let commit = self.keys.commit().check_absent(&self.key);
-        let mut outcome = commit.put_for(&self.key, &self.value, self.ttl).await?;
-        // A server of release 0.3 does not recognize the value of an earlier attempt.
-        if holder(&outcome) == self.value {
-            outcome = self.renew().await?;
-        }
+        let outcome = commit.put_for(&self.key, &self.value, self.ttl).await?;
         let Some(written) = outcome.results.first() else {
             let value = holder(&outcome);
             let holder = String::from_utf8_lossy(&value[..value.len().min(200)]);
             let text = format!("the lock is held by {}", tombolo_text::printable(&holder));
             return Err(Error::refused("LOCK_HELD", text));
         };
-        // Such a server also takes the key of a global lock for an ordinary one.
-        if self.key.ends_with(GLOBAL.as_bytes()) && written.dot.region != 0 {
-            let text = "a global lock needs release level 3 in all regions";
-            return Err(Error::refused("UPGRADE_NEEDED", text));
-        }
         // The acquisition was slow, as during an election.
         if sent.elapsed() > self.ttl / 3 {
             sent = Instant::now();

@@ -293,7 +293,7 @@ async fn a_refusal_settles_an_unknown_outcome_only_if_the_server_has_looked_up_t
         (unknown_outcome(), Code::InvalidArgument, "TTL_NOT_ALLOWED", false),
         (ended, Code::Unauthenticated, "UNAUTHENTICATED", true),
         (
-            rejection(Code::Unavailable, "DRAINING", &[]),
+            rejection(Code::Unavailable, "DRAINING", &[("retry", "safe")]),
             Code::Aborted,
             "SESSION_NOT_CAUGHT_UP",
             false,
@@ -323,7 +323,6 @@ async fn a_session_drops_lost_writes_also_if_the_outcome_is_unknown() {
 #[tokio::test]
 async fn the_touch_of_a_document_checks_that_it_has_not_expired() {
     let region = Region::start(1).await;
-    region.state.lock().level = 2;
     let client = connect(&region).await;
     client.admin().create_namespace("docs", proto::Rule::Json).await.expect("created");
     let docs = client.namespace("docs");
@@ -573,6 +572,8 @@ async fn a_scan_resumes_after_broken_streams_without_missing_or_repeating_a_key(
         region.put("default", format!("k{n:02}"), "v");
     }
     region.put("default", "other", "v");
+    // The first call is on the shared stream, and gets only one page.
+    region.fail(None, "scan", Fault::BreakScan(1));
     region.fail(None, "scan", Fault::BreakScan(2));
     region.fail(None, "scan", Fault::BreakScan(0));
     region.fail(None, "scan", Fault::BreakScan(1));
@@ -582,7 +583,7 @@ async fn a_scan_resumes_after_broken_streams_without_missing_or_repeating_a_key(
     let keys: Vec<_> = entries.iter().map(|entry| entry.key.clone()).collect();
     let expected: Vec<_> = (0..17).map(|n| Bytes::from(format!("k{n:02}"))).collect();
     assert_eq!(keys, expected);
-    assert_eq!(region.calls("scan").len(), 4);
+    assert_eq!(region.calls("scan").len(), 5);
 }
 
 #[tokio::test]
@@ -803,15 +804,4 @@ async fn every_write_makes_the_same_request_id_from_a_text_and_its_first_key() {
     assert_ne!(region.calls("put")[1].request_id, Some(expected));
     let empty = keys.put("k", "v").idempotency_key("").await;
     assert!(matches!(empty, Err(Error::Invalid { .. })), "{empty:?}");
-}
-
-#[tokio::test]
-async fn a_scan_fails_if_its_node_ignores_the_delimiter() {
-    let region = Region::start(1).await;
-    region.put("default", "a/b", "v");
-    let scan = connect(&region).await.namespace("default").scan().delimiter("/");
-    assert_eq!(scan.clone().prefix("a/").collect().await.expect("nothing to cut").len(), 1);
-    let error = scan.collect().await.expect_err("refused");
-    assert_eq!(error.reason(), Some("NODE_TOO_OLD"));
-    assert!(error.to_string().contains("release 0.5"), "{error}");
 }

@@ -35,7 +35,11 @@ async fn a_broken_watch_resumes_from_its_last_token_through_another_node() {
             Ok(response("t2", vec![Body::Change(change("a", Some("1"), 1))])),
             // An event within a batch has no token.
             Ok(response("", vec![Body::Change(change("b", Some("1"), 2))])),
-            Err(rejection(Code::Unavailable, "DRAINING", &[("resume_token", "dDI=")])),
+            Err(rejection(
+                Code::Unavailable,
+                "DRAINING",
+                &[("resume_token", "dDI="), ("retry", "safe")],
+            )),
         ],
         vec![
             Ok(response("t3", vec![Body::Change(change("b", Some("1"), 2))])),

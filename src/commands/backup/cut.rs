@@ -4,7 +4,7 @@ use std::{io::Write, time::Duration};
 
 use tokio::time::{sleep, timeout};
 use tombolo_backup::{Backup, Cut};
-use tombolo_client::{Client, Code, proto::PinRegionResponse};
+use tombolo_client::{Client, proto::PinRegionResponse};
 use tombolo_core::split::ShardMap;
 use tombolo_text::printable;
 
@@ -62,11 +62,7 @@ pub(super) async fn store_at_one_cut(
 }
 
 async fn pin(client: &Client, map: &ShardMap) -> Result<Cut, Failure> {
-    let PinRegionResponse { pins, partial_commits_of } = match client.admin().pin_cut().await {
-        // Its release has no commits over several shards.
-        Err(error) if error.code() == Code::Unimplemented => PinRegionResponse::default(),
-        pins => pins?,
-    };
+    let PinRegionResponse { pins, partial_commits_of } = client.admin().pin_cut().await?;
     Ok(Cut { tree: map.tree(), pins, partial_commits_of })
 }
 

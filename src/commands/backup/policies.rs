@@ -80,17 +80,15 @@ pub(super) fn check_copy(
     )))
 }
 
-/// Waits briefly until the region has the release level that a backup needs. An earlier server would
-/// ignore the policies.
+/// Waits briefly until the region has the release level that a backup needs.
 pub(super) async fn wait_for_level(client: &Client, summary: &Summary) -> Result<(), Failure> {
     let Some(needed) = summary.level else { return Ok(()) };
     let catalog = summary.shard_map().tree().catalog();
     for _ in 0..LEVEL_ATTEMPTS {
-        match client.admin().import_part(super::import_request(catalog)).await?.level {
-            0 => break,
-            level if needed <= level => return Ok(()),
-            _ => tokio::time::sleep(LEVEL_INTERVAL).await,
+        if needed <= client.admin().import_part(super::import_request(catalog)).await?.level {
+            return Ok(());
         }
+        tokio::time::sleep(LEVEL_INTERVAL).await;
     }
     Err(usage(&format!(
         "the backup needs a region at release level {needed}: upgrade its servers, and run \

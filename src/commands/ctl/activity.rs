@@ -99,8 +99,7 @@ struct HotKeyJson<'a> {
 }
 
 pub(crate) async fn activity(command: &ActivityCommand, io: &mut Io) -> Result<Exit, Failure> {
-    let text = "the contacted node runs a release before 0.4, which does not record this";
-    let missing = print(command, io).await.map_err(|it| it.if_unimplemented(text))?;
+    let missing = print(command, io).await?;
     missing.iter().try_for_each(|it| writeln!(io.err, "incomplete: {}", printable(&it.text)))?;
     Ok(Exit::Ok)
 }

@@ -4,8 +4,7 @@ mod show;
 
 use std::time::Duration;
 
-use tombolo_client::{Admin, Error, proto as v1};
-use tombolo_core::level;
+use tombolo_client::{Admin, proto as v1};
 
 pub(super) use self::show::{NodeKeys, print_table};
 use super::waiting::Waiting;
@@ -15,8 +14,6 @@ use crate::io::Io;
 
 /// Default of `--timeout` with `--wait`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-const OLD_CONTACT: &str =
-    "the contacted node runs a release without encryption: choose an upgraded one with -e";
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum EncryptionCommand {
@@ -89,13 +86,13 @@ pub(crate) async fn encryption(command: &EncryptionCommand, io: &mut Io) -> Resu
     let (mut nodes, wait) = match *command {
         EncryptionCommand::Status { wait, .. } => (read(&admin, *node).await?, wait),
         EncryptionCommand::Reload { replace: true, .. } => {
-            (changed(admin.replace_master_key(*node).await)?, false)
+            (changed(admin.replace_master_key(*node).await?), false)
         }
-        EncryptionCommand::Reload { .. } => (changed(admin.reload_master_key(*node).await)?, false),
+        EncryptionCommand::Reload { .. } => (changed(admin.reload_master_key(*node).await?), false),
         EncryptionCommand::Renew { wait: true, .. } => {
-            (changed(admin.begin_or_continue_renewal(*node).await)?, true)
+            (changed(admin.begin_or_continue_renewal(*node).await?), true)
         }
-        EncryptionCommand::Renew { .. } => (changed(admin.renew_data_keys(*node).await)?, false),
+        EncryptionCommand::Renew { .. } => (changed(admin.renew_data_keys(*node).await?), false),
     };
     let timeout = connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
     let is_in_time = !wait || await_renewals(&admin, &mut nodes, timeout, io).await?;
@@ -106,14 +103,8 @@ pub(crate) async fn encryption(command: &EncryptionCommand, io: &mut Io) -> Resu
     Ok(if is_in_time { Exit::Ok } else { Exit::Unavailable })
 }
 
-fn changed(reply: Result<Vec<v1::NodeKeyChange>, Error>) -> Result<Vec<NodeKeys>, Failure> {
-    let changes = reply.map_err(|error| Failure::from(error).if_unimplemented(OLD_CONTACT))?;
-    Ok(changes.into_iter().map(NodeKeys::from).collect())
-}
-
-/// Whether a node reports its keys, but an older one has dropped them from the list.
-const fn is_omitted(node: &v1::Node) -> bool {
-    node.encryption.is_none() && node.level >= level::of_node(level::ENCRYPTION)
+fn changed(changes: Vec<v1::NodeKeyChange>) -> Vec<NodeKeys> {
+    changes.into_iter().map(NodeKeys::from).collect()
 }
 
 async fn read(admin: &Admin, only: Option<u64>) -> Result<Vec<NodeKeys>, Failure> {
@@ -123,9 +114,6 @@ async fn read(admin: &Admin, only: Option<u64>) -> Result<Vec<NodeKeys>, Failure
         if nodes.is_empty() {
             return Err(Failure::Other(format!("this region has no node {id}")));
         }
-    }
-    if nodes.iter().any(is_omitted) {
-        return Err(Failure::Other(OLD_CONTACT.into()));
     }
     Ok(nodes.iter().map(NodeKeys::from).collect())
 }

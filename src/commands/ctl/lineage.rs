@@ -9,11 +9,7 @@ pub(super) struct Lineage(ShardTree);
 
 impl Lineage {
     pub(super) fn of(cluster: &v1::GetClusterResponse) -> Self {
-        // Earlier releases do not split, and report only one count.
-        let founding = Some(cluster.founding_shard_count).filter(|&it| it > 0);
-        Self(ShardTree::new(
-            u16::try_from(founding.unwrap_or(cluster.shard_count)).unwrap_or(u16::MAX),
-        ))
+        Self(ShardTree::new(u16::try_from(cluster.founding_shard_count).unwrap_or(u16::MAX)))
     }
 
     pub(super) fn is_ancestor(self, ancestor: u32, shard: u32) -> bool {

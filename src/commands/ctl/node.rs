@@ -155,10 +155,7 @@ pub(crate) async fn node(command: &NodeCommand, io: &mut Io) -> Result<Exit, Fai
             return Box::pin(safe_to_stop(&admin, nodes, zone.as_deref(), waiting, io)).await;
         }
         NodeCommand::Remove { node, cancel: true, .. } => {
-            let cancelled = admin.cancel_removal(node).await.map_err(Failure::from);
-            cancelled.map_err(|it| {
-                it.if_unimplemented("the server's release cannot cancel a removal")
-            })?;
+            admin.cancel_removal(node).await?;
             return Ok(Exit::Ok);
         }
         NodeCommand::Drain { node, wait, ref consent, .. } => {

@@ -3,7 +3,7 @@
 mod show;
 
 use clap::Subcommand;
-use tombolo_client::{Admin, Code, Error, proto as v1};
+use tombolo_client::{Admin, Error, proto as v1};
 
 pub(crate) use self::show::print;
 use super::waiting::Waiting;
@@ -111,11 +111,6 @@ impl PlacementCommand {
 }
 
 pub(crate) async fn placement(command: &PlacementCommand, io: &mut Io) -> Result<Exit, Failure> {
-    let text = "the server's release has no placement: every node hosts every shard";
-    Box::pin(execute(command, io)).await.map_err(|it| it.if_unimplemented(text))
-}
-
-async fn execute(command: &PlacementCommand, io: &mut Io) -> Result<Exit, Failure> {
     let connection = command.connection();
     let admin = connection.admin(io).await?;
     let goal = match *command {
@@ -126,14 +121,7 @@ async fn execute(command: &PlacementCommand, io: &mut Io) -> Result<Exit, Failur
         }
         PlacementCommand::Pause { .. } => admin.pause_placement().await.map(|()| None)?,
         PlacementCommand::Resume { .. } => admin.resume_placement().await.map(|()| None)?,
-        PlacementCommand::Cancel { shard, .. } => {
-            let text = "the server's release cannot cancel a move";
-            admin
-                .cancel_move(shard)
-                .await
-                .map_err(|it| Failure::from(it).if_unimplemented(text))?;
-            None
-        }
+        PlacementCommand::Cancel { shard, .. } => admin.cancel_move(shard).await.map(|()| None)?,
         PlacementCommand::Move { shard, from, to, wait, .. } => {
             let has_moved = |it: &v1::ShardPlacement| {
                 it.shard == shard && it.hosts.contains(&to) && !it.hosts.contains(&from)
@@ -159,12 +147,9 @@ async fn execute(command: &PlacementCommand, io: &mut Io) -> Result<Exit, Failur
     Ok(exit)
 }
 
-/// The placement of a region; `None` if it has none yet, or the server's release has none.
+/// The placement of a region; `None` if it has none yet.
 pub(super) async fn read(admin: &Admin) -> Result<Option<v1::GetPlacementResponse>, Error> {
-    match Box::pin(admin.placement()).await {
-        Err(error) if error.code() == Code::Unimplemented => Ok(None),
-        reply => Ok(Some(reply?).filter(|it| it.placed)),
-    }
+    Ok(Some(Box::pin(admin.placement()).await?).filter(|placement| placement.placed))
 }
 
 /// What `--wait` waits for.

@@ -7,7 +7,6 @@ use std::{collections::BTreeMap, io::Write, time::Duration};
 use clap::Subcommand;
 use serde::Serialize;
 use tombolo_client::{Admin, Client, Dot, proto as v1};
-use tombolo_core::level;
 use tombolo_health::show::{counted, show_state};
 use tombolo_text::{Warning, printable};
 
@@ -395,16 +394,12 @@ fn explain_fence(name: &str, reply: &v1::FenceRegionResponse, io: &mut Io) -> st
     held.chain(written)
         .chain(kept)
         .try_for_each(|text| writeln!(io.err, "{}", Warning::Accepted.of(text)))?;
-    // Earlier levels have no commits over several shards.
-    if reply.region.as_ref().is_some_and(|it| level::of_region(level::COMMITS) <= it.level) {
-        let name = printable(name);
-        writeln!(
-            io.err,
-            "note: commits of {name} may have arrived in part; run `tombolo ctl region \
-             incomplete-commits --origin {name}` in each remaining region"
-        )?;
-    }
-    Ok(())
+    let name = printable(name);
+    writeln!(
+        io.err,
+        "note: commits of {name} may have arrived in part; run `tombolo ctl region \
+         incomplete-commits --origin {name}` in each remaining region"
+    )
 }
 
 /// The region, if the contacted one knows it in the incarnation that it began.

@@ -267,7 +267,7 @@ pub(crate) async fn list_differences(
     let reply = client_a.admin().list_differences(&peer.name, namespace, args.limit).await?;
     let (mut rows, mut has_more) = (Vec::new(), false);
     for shard in &reply.shards {
-        // The first is the worst. Earlier releases give no causes.
+        // The first is the worst.
         let worst = shard.keys.first().map(v1::KeyDifference::cause);
         let is_listed = |it: &&v1::KeyDifference| {
             Some(it.cause()) == worst && it.cause() != v1::DifferenceCause::InFlight

@@ -90,24 +90,14 @@ impl ShardsCommand {
 pub(crate) async fn shards(command: &ShardsCommand, io: &mut Io) -> Result<Exit, Failure> {
     let connection = command.connection();
     let admin = connection.admin(io).await?;
-    let result = match command {
+    match command {
         ShardsCommand::List { .. } => Box::pin(list::list(&admin, connection.format(io), io)).await,
         ShardsCommand::Split(args @ Split { count: Some(count), .. }) => {
             Box::pin(split(&admin, *count, args, io)).await
         }
-        ShardsCommand::Split(args) => {
-            let cancelled = Box::pin(cancel(&admin, args, io)).await;
-            return cancelled
-                .map_err(|it| it.if_unimplemented("the server's release cannot cancel a split"));
-        }
-        ShardsCommand::Recover(args) => {
-            let recovered = Box::pin(recover::recover(&admin, args, io)).await;
-            return recovered
-                .map_err(|it| it.if_unimplemented("the server's release cannot force a recovery"));
-        }
-    };
-    let text = "the server's release cannot split shards; `tombolo ctl status --shards` lists them";
-    result.map_err(|it| it.if_unimplemented(text))
+        ShardsCommand::Split(args) => Box::pin(cancel(&admin, args, io)).await,
+        ShardsCommand::Recover(args) => Box::pin(recover::recover(&admin, args, io)).await,
+    }
 }
 
 async fn split(admin: &Admin, count: u32, args: &Split, io: &mut Io) -> Result<Exit, Failure> {

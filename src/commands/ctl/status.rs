@@ -14,8 +14,7 @@ use std::io::Write;
 use tombolo_client::{Client, Code, Error, proto as v1};
 use tombolo_health::show::counted;
 use tombolo_health::{
-    Facts, PlacementFacts, forget_lost_leaders, is_encrypted, is_warning, lacks_leader,
-    show::show_offset,
+    Facts, PlacementFacts, is_encrypted, is_warning, lacks_leader, show::show_offset,
 };
 use tombolo_text::{Warning, printable};
 
@@ -27,7 +26,7 @@ pub(crate) struct Status {
     regions: Vec<v1::Region>,
     links: Vec<v1::Link>,
     unreachable: Vec<String>,
-    /// Missing if the server's release has none. A failure is listed as a problem, so that the rest of the
+    /// Missing if the server does not have the call. A failure is listed as a problem, so that the rest of the
     /// status is still shown.
     overview: Option<Result<v1::GetOverviewResponse, Error>>,
     pub(crate) placement: Option<v1::GetPlacementResponse>,
@@ -52,7 +51,7 @@ struct StatusJson {
 impl Status {
     pub(crate) async fn read(client: &Client) -> Result<Self, Failure> {
         let admin = client.admin();
-        let (cluster, nodes, mut shards, regions, links, overview, placement) = tokio::try_join!(
+        let (cluster, nodes, shards, regions, links, overview, placement) = tokio::try_join!(
             admin.cluster(),
             admin.list_nodes(),
             admin.list_shards(),
@@ -61,8 +60,6 @@ impl Status {
             async { Ok(Box::pin(admin.overview(v1::GetOverviewRequest::default())).await) },
             placement::read(&admin),
         )?;
-        // Servers up to release 0.5 keep naming a leader that has lost its majority.
-        forget_lost_leaders(&mut shards, &nodes);
         let mut unreachable = regions.unreachable;
         unreachable.extend(links.unreachable);
         unreachable.sort();

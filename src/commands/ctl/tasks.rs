@@ -28,10 +28,8 @@ pub struct Tasks {
 }
 
 pub(crate) async fn tasks(args: &Tasks, io: &mut Io) -> Result<Exit, Failure> {
-    let text = "the contacted node runs a release before 0.5, which lists no tasks";
-    let reply = args.connection.admin(io).await?.list_tasks().await;
     let v1::ListTasksResponse { mut tasks, mut missing_nodes, .. } =
-        reply.map_err(|error| Failure::from(error).if_unimplemented(text))?;
+        args.connection.admin(io).await?.list_tasks().await?;
     if let Some(node) = args.node {
         tasks.retain(|it| it.node_id == node);
         missing_nodes.retain(|it| it.node_id == node);

@@ -205,9 +205,7 @@ async fn damaged_replicas(pair: &Pair) -> Result<Vec<String>, Failure> {
             matches!(it.state(), v1::DamageState::Healing | v1::DamageState::Disputed)
         };
         let nodes = match client.admin().list_nodes().await {
-            Err(error) if matches!(error.code(), Code::PermissionDenied | Code::Unimplemented) => {
-                continue;
-            }
+            Err(error) if error.code() == Code::PermissionDenied => continue,
             listed => listed?,
         };
         let damaged = nodes.into_iter().filter(|it| it.damage.iter().any(is_open));

@@ -277,11 +277,6 @@ async fn a_commit_writes_all_keys_or_reports_the_failed_checks() {
         let bad = line("commit -").input(nonsense).at(&region).await;
         assert_eq!(bad.exit, Exit::Usage, "{nonsense}: {}", bad.err);
     }
-
-    // A region of an earlier release would ignore the time to live.
-    let expiring = r#"{"writes":[{"key":"a","mutate":["add=1"],"ttl":"9s"}]}"#;
-    let refused = line("commit -").input(expiring).at(&region).await;
-    assert!(refused.err.contains("UPGRADE_NEEDED"), "{}", refused.err);
 }
 
 #[tokio::test]

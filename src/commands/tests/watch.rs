@@ -114,34 +114,19 @@ async fn a_position_is_saved_behind_a_pipe_only_with_consent() {
 }
 
 #[tokio::test]
-async fn a_token_file_without_an_access_token_holds_the_position() {
+async fn a_token_file_never_holds_the_position() {
     let region = Region::start(1).await;
     let directory = tempfile::tempdir().expect("a directory");
-    let file = directory.path().join("pos");
-    let watch = async || {
-        region.script_watches([scripted_events()]);
-        line("watch --limit 3 -o raw --accept loss --token-file").word(&file).at(&region).await
-    };
-    for _ in 0..2 {
-        let output = watch().await;
-        assert_eq!(output.exit, Exit::Ok, "{}", output.err);
-        assert!(output.err.contains("use --position-file"), "{}", output.err);
-        assert_eq!(std::fs::read_to_string(&file).expect("saved"), "dDI=\n");
-    }
-    let starts: Vec<_> = region.watch_requests().into_iter().map(|(_, sent)| sent.start).collect();
-    assert_eq!(starts, [None, Some(Start::ResumeToken("t2".into()))]);
-
+    let file = directory.path().join("token");
     for (content, exit) in [("tbl1_secret\n", Exit::Ok), ("", Exit::Usage), ("a b", Exit::Usage)] {
         std::fs::write(&file, content).expect("written");
-        let output = watch().await;
+        region.script_watches([scripted_events()]);
+        let output = line("watch --limit 3 -o raw --token-file").word(&file).at(&region).await;
         assert_eq!(output.exit, exit, "{}", output.err);
-        assert!(!output.err.contains("--position-file"), "{}", output.err);
         assert_eq!(std::fs::read_to_string(&file).expect("kept"), content);
     }
     let missing = directory.path().join("missing");
-    let with_other_token =
-        line("watch --token-file").word(&missing).env("TOMBOLO_TOKEN", "tbl1_admin");
-    assert_eq!(with_other_token.at(&region).await.exit, Exit::Usage);
+    assert_eq!(line("watch --token-file").word(&missing).at(&region).await.exit, Exit::Usage);
     assert!(!missing.exists());
     let output = line("watch --token-file tbl1_secret").at(&region).await;
     assert_eq!(output.exit, Exit::Usage);

@@ -11,7 +11,7 @@
 //!   the sink stops before it sends anything inexact, unless the operator has accepted that.
 //! * Values and secrets are in no log line, metric or error. Keys are in no metric or stored report, and in the log
 //!   only on request.
-//! * From release level 3 on, a position with keys is stored only encrypted (`seal`).
+//! * A position with keys is stored only encrypted (`seal`).
 //!
 //! Not here: the command line (`tombolo-commands`). `docs/reference/sinks.md` describes the events.
 

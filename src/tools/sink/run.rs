@@ -245,9 +245,7 @@ impl Sink {
 }
 
 pub(crate) fn tree_of(cluster: &GetClusterResponse) -> ShardTree {
-    // A server of a release without splits reports only one count.
-    let founding = Some(cluster.founding_shard_count).filter(|&it| it > 0);
-    ShardTree::new(founding.unwrap_or(cluster.shard_count).try_into().unwrap_or(u16::MAX))
+    ShardTree::new(cluster.founding_shard_count.try_into().unwrap_or(u16::MAX))
 }
 
 fn check(options: &Options) -> Result<(), &'static str> {

@@ -45,6 +45,9 @@ type Keys = BTreeMap<String, Bytes>;
 
 impl Sealed {
     fn new(position: &Position, keys: &Keys) -> Option<Self> {
+        if keys.is_empty() {
+            return None;
+        }
         let own: [u8; 32] = rand::random();
         let keys =
             keys.iter().map(|(region, key)| Some((region.clone(), encrypt(key, own.to_vec())?)));
@@ -77,7 +80,6 @@ fn decrypt(key: &[u8], text: &str) -> Option<Vec<u8>> {
 /// Converts between positions and their stored form.
 pub(crate) struct Sealer {
     options: Arc<Options>,
-    /// Empty below release level 3.
     keys: Arc<Mutex<Keys>>,
     /// See [`Stored::has_plain_keys`].
     has_plain_keys: AtomicBool,
@@ -102,9 +104,7 @@ impl Sealer {
 
     pub(crate) fn seal(&self, mut position: Position) -> Result<Stored> {
         let (keys, mut sealed) = (self.keys.lock(), None);
-        if position.has_keys() && keys.is_empty() {
-            self.has_plain_keys.store(true, Ordering::Relaxed);
-        } else if position.has_keys() {
+        if position.has_keys() {
             let failed = || Error::Other("cannot encrypt the position".to_owned());
             sealed = Some(Sealed::new(&position, &keys).ok_or_else(failed)?);
             position = position.start_over();
@@ -120,7 +120,7 @@ impl Sealer {
         let (keys, Options { namespace, state_namespace, .. }) = (self.keys.lock(), &*self.options);
         let has_plain_keys = stored.has_plain_keys(state_namespace);
         self.has_plain_keys.fetch_or(has_plain_keys, Ordering::Relaxed);
-        if has_plain_keys && !keys.is_empty() {
+        if has_plain_keys {
             monitor.log(Warning::Advice.of(format!(
                 "earlier positions in `{state_namespace}` have unencrypted keys of \
                  `{namespace}`; to erase them, copy the position to a new state namespace, and delete \

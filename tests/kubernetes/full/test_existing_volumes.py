@@ -1,13 +1,15 @@
-"""The chart on data that it has not created: that of packaging/kubernetes, and a copy of another region's volumes."""
+"""The chart on data that it has not created: that of the former manifests, and a copy of another region's volumes."""
 
 import shutil
+from pathlib import Path
 
 import pytest
+import yaml
 
 from reader import INSTALL
-from support import ROOT, wait_until
+from support import wait_until
 
-MANIFESTS = ROOT / "packaging/kubernetes"
+MANIFESTS = Path(__file__).with_name("manifests.yaml")
 
 
 @pytest.fixture
@@ -23,11 +25,33 @@ def released(new_reader):
     reader.run("kubectl delete namespace tombolo")
 
 
-def apply(reader, folder, stateful_set):
-    """The 48 shards of the zones would overload a small machine."""
+def apply(reader, *, zone=None, is_first_start=False):
+    """Applies the manifests, or their variants for one zone and for the first start."""
+    text = MANIFESTS.read_text()
+    if zone:
+        for number, letter in enumerate("abc"):
+            text = text.replace(f"tombolo-{number}", f"tombolo-{letter}-0")
+    objects = list(yaml.safe_load_all(text))
+    stateful_set = next(item for item in objects if item["kind"] == "StatefulSet")
+    spec = stateful_set["spec"]
+    pod = spec["template"]["spec"]
+    variables = pod["containers"][0]["env"]
+    if zone:
+        stateful_set["metadata"]["name"] += f"-{zone}"
+        spec["selector"]["matchLabels"]["zone"] = zone
+        spec["template"]["metadata"]["labels"]["zone"] = zone
+        pod["nodeSelector"] = {"topology.kubernetes.io/zone": f"eu-central-1{zone}"}
+        # The 48 shards of the zones would overload a small machine.
+        variables += [{"name": "TOMBOLO__ZONE", "value": zone}, {"name": "TOMBOLO__SHARDS", "value": "6"}]
+    if zone or is_first_start:
+        spec["replicas"] = 1
+    if is_first_start:
+        variables[:] = [variable for variable in variables if variable["name"] != "TOMBOLO__JOIN_AT"]
+    file = reader.home / "manifests.yaml"
+    file.write_text(yaml.safe_dump_all(objects))
     reader.run(f"""
-        kubectl kustomize {MANIFESTS / folder} | sed 's/value: "48"/value: "6"/' | kubectl apply -f -
-        kubectl -n tombolo rollout status statefulset/{stateful_set}
+        kubectl apply -f {file}
+        kubectl -n tombolo rollout status statefulset/{stateful_set["metadata"]["name"]}
     """)
 
 
@@ -39,8 +63,8 @@ def assert_has_moved(reader):
 
 
 def test_the_chart_takes_over_the_volumes_of_the_manifests(released):
-    apply(released, "first-start", "tombolo")
-    apply(released, "region", "tombolo")
+    apply(released, is_first_start=True)
+    apply(released)
     released.connect("main")
     volumes = set(released.kubelet.provide_volumes().values())
     released.follow("kubernetes-migrate", "Describe the region")
@@ -51,9 +75,9 @@ def test_the_chart_takes_over_the_volumes_of_the_manifests(released):
 
 
 def test_the_chart_replaces_the_nodes_of_the_manifests_for_zones(released):
-    apply(released, "zones/first-start", "tombolo-a")
+    apply(released, zone="a", is_first_start=True)
     for zone in "bca":
-        apply(released, f"zones/{zone}", f"tombolo-{zone}")
+        apply(released, zone=zone)
     released.connect("main")
     released.run("tombolo cert create --region main:4-6")
     released.follow("kubernetes-migrate", "Describe the region")

@@ -14,12 +14,6 @@ from .errors import InvalidArgumentError
 
 Rule: TypeAlias = Literal["lww", "siblings", "json", "counter", "bounded", "set", "map", "flag", "max", "min"]
 
-POLICY_LEVEL = 2
-"""The release level that has policies, and typed values that expire."""
-ENCRYPTION_LEVEL = 3
-MAX_LAG_LEVEL = 5
-INDEX_LEVEL = 5
-
 
 @dataclass(frozen=True, slots=True)
 class NamespaceInfo:

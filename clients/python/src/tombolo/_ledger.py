@@ -97,7 +97,7 @@ class HistoryWrite:
     review: Review | None
     element: Element | None
     stamp: Stamp | None = None
-    """`None` if the change log no longer has the write, and below release level 5."""
+    """`None` if the change log no longer has the write, or if a release before 0.6 has made it."""
 
 
 class History(Listing[HistoryWrite]):

@@ -4,7 +4,7 @@ A call is retried only if that is safe: a read after any transient failure, a wr
 even if its outcome is unknown, and any other call only if the attempt certainly had no effect.
 
 A node says in the metadata `retry` whether a failure is transient, and whether it can have had an effect. For errors of
-the transport, of proxies and of nodes before release 0.5, the code and the reason decide.
+the transport and of proxies, the code decides.
 """
 
 from __future__ import annotations
@@ -50,23 +50,6 @@ _BY_CODE: dict[str, type[TomboloError]] = {
     "UNAUTHENTICATED": errors.AccessDeniedError,
     "UNAVAILABLE": errors.UnavailableError,
     "UNIMPLEMENTED": errors.InvalidArgumentError,
-}
-# The reasons of UNAVAILABLE with which nodes before release 0.5 rule out any effect.
-REJECTIONS = {
-    "ATTACHMENT_PENDING",
-    "CLOCK_OUT_OF_BOUNDS",
-    "CONTEXT_AHEAD",
-    "DRAINING",
-    "HOME_MOVING",
-    "NOT_LEADER",
-    "NO_LEADER",
-    "REGION_ISOLATED",
-    "REGION_SEEDING",
-    "REGION_UNREACHABLE",
-    "RIGHTS_UNAVAILABLE",
-    "SHARD_REBUILDING",
-    "SHARD_SPLIT",
-    "SPLIT_PENDING",
 }
 # A server gives these only after it has looked up the request id. Other refusals say nothing about an earlier attempt:
 # the time, the node or the settings may have been different then.
@@ -131,7 +114,7 @@ def had_no_effect(error: TomboloError) -> bool:
         return retry == "safe"
     if error.code == "RESOURCE_EXHAUSTED":
         return error.reason is not None  # Otherwise, the reply may have been too large.
-    return error.reason in REJECTIONS or error.reason == "SESSION_NOT_CAUGHT_UP" or isinstance(error, _REFUSALS)
+    return error.reason == "SESSION_NOT_CAUGHT_UP" or isinstance(error, _REFUSALS)
 
 
 def verdict(error: TomboloError, safety: Safety = Safety.IDEMPOTENT) -> Verdict:

@@ -104,12 +104,6 @@ class Topology:
     def founding_id(self) -> int:
         return self._identity.founding_id if self._identity else 0
 
-    @property
-    def release(self) -> tuple[str, int]:
-        """The region's name and release level, as of the last reply."""
-        identity = self._identity
-        return (identity.region, identity.level) if identity else ("", 0)
-
     def merge(self, address: str, reply: GetClusterResponse) -> None:
         """Adds the reply of one node, or raises if the node belongs to another region."""
         if not 1 <= reply.shard_count <= _SHARDS_MAX:

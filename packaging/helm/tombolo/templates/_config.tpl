@@ -77,7 +77,7 @@ join_at = "{{ $v.name }}-join.{{ $v.namespace }}.svc:7102"
 {{- if ne (int $number) 1 }}
 advertise = "{{ $host }}"
 {{- else }}
-{{- /* The volume of a node 1 that packaging/kubernetes has started does not record which node it belongs to. */}}
+{{- /* The volume of a node 1 that the former manifests have started does not record which node it belongs to. */}}
 node_id = 1
 
 [[nodes]]

@@ -27,7 +27,7 @@ only if Helm has no connection, as in `helm template`, or has yet to create the 
   {{- end }}
 {{- end }}
 
-{{- /* Volumes of packaging/kubernetes/zones have the zone in their names. */}}
+{{- /* Volumes of the former manifests for zones have the zone in their names. */}}
 {{- $hasVolumes := false }}
 {{- range (lookup "v1" "PersistentVolumeClaim" $v.namespace "").items }}
   {{- if regexMatch (printf `^data-%s-([a-z]-)?\d+$` $v.name) .metadata.name }}{{ $hasVolumes = true }}{{ end }}

@@ -8,7 +8,6 @@ use tombolo_client::proto as v1;
 use tombolo_health::show::show_age;
 use tombolo_text::printable;
 
-use super::is_omitted;
 use crate::output::{Format, MessageJson, json_list, table_with_optional};
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
@@ -16,8 +15,6 @@ use crate::output::{Format, MessageJson, json_list, table_with_optional};
 enum State {
     Encrypted,
     Plain,
-    /// Its release cannot encrypt.
-    Unsupported,
     /// It did not respond.
     Unknown,
 }
@@ -44,31 +41,29 @@ struct NodeJson {
 
 impl From<&v1::Node> for NodeKeys {
     fn from(node: &v1::Node) -> Self {
-        let responds = node.state() != v1::NodeState::Unreachable && !is_omitted(node);
-        Self::new(node.node_id, node.encryption.clone(), responds)
+        Self::new(node.node_id, node.encryption.clone())
     }
 }
 
 impl From<v1::NodeKeyChange> for NodeKeys {
     fn from(change: v1::NodeKeyChange) -> Self {
-        let node = Self::new(change.node_id, change.encryption, change.error.is_empty());
+        let node = Self::new(change.node_id, change.encryption);
         Self { error: change.error, ..node }
     }
 }
 
 impl NodeKeys {
-    fn new(id: u64, keys: Option<v1::NodeEncryption>, responds: bool) -> Self {
+    fn new(id: u64, keys: Option<v1::NodeEncryption>) -> Self {
         let state = match &keys {
             Some(keys) if keys.encrypted => State::Encrypted,
             Some(_) => State::Plain,
-            None if responds => State::Unsupported,
             None => State::Unknown,
         };
         Self { id, state, keys: keys.unwrap_or_default(), error: String::new() }
     }
 
     pub(super) const fn is_plain(&self) -> bool {
-        matches!(self.state, State::Plain | State::Unsupported)
+        matches!(self.state, State::Plain)
     }
 
     /// Whether `--wait` waits for it. A silent node may be restarting in the middle of a renewal.
@@ -98,7 +93,6 @@ impl NodeKeys {
         let encrypted = match self.state {
             State::Encrypted => "yes",
             State::Plain => "no",
-            State::Unsupported => "no (older release)",
             State::Unknown => "unknown (no response)",
         };
         let key = |it: &v1::DataKey| {
@@ -164,12 +158,8 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_is_awaited_and_an_old_one_is_not() {
-        let [old, silent] = [true, false].map(|responds| NodeKeys::new(1, None, responds));
-        assert_eq!((&*old.row()[1], old.is_awaited()), ("no (older release)", false));
+    fn a_silent_node_is_awaited() {
+        let silent = NodeKeys::new(1, None);
         assert_eq!((&*silent.row()[1], silent.is_awaited()), ("unknown (no response)", true));
-        let through_old =
-            v1::Node { state: v1::NodeState::Up.into(), level: 3, ..Default::default() };
-        assert!(NodeKeys::from(&through_old).is_awaited());
     }
 }

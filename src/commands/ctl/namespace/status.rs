@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use tombolo_client::{Client, Error};
-use tombolo_core::level;
 
 use super::{change, show};
 use crate::{
@@ -68,10 +67,6 @@ pub(crate) async fn delete_and_wait(
     io: &mut Io,
 ) -> Result<(), Failure> {
     let admin = client.admin();
-    if admin.cluster().await?.level < level::of_region(level::DELETION_PROOFS) {
-        let text = "--wait needs release level 3, so nothing was deleted; omit it, or run `tombolo ctl upgrade finish`";
-        return Err(Failure::Usage(text.to_owned()));
-    }
     // The name may be used again at once, so the proof is that of the number.
     let namespace = admin.get_namespace(name).await?;
     admin.delete_namespace(name, etag.or(Some(namespace.etag))).await?;

@@ -65,8 +65,7 @@ pub(super) fn progress(placement: &v1::GetPlacementResponse) -> Vec<String> {
 fn title(placement: &v1::GetPlacementResponse) -> String {
     let v1::GetPlacementResponse { replicas, nodes, shards, moves, blocked, .. } = placement;
     if !placement.placed {
-        return "every node hosts every shard: placement begins at release level 3, once all shards \
-                have a leader"
+        return "every node hosts every shard: placement begins once all shards have a leader"
             .to_owned();
     }
     let state = match (moves.len(), blocked.len()) {

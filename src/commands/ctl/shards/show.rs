@@ -19,11 +19,11 @@ const STEADY_POLLS: u32 = 4;
 
 const CONSEQUENCES: &str = "\
 What changes for applications:
-- Watchers and sinks of release 0.5 continue at release level 4. Others get a snapshot with each
-  doubling, and miss the single changes in between.
+- Watchers and sinks continue. A gRPC or HTTP watcher without `continue_at_splits` gets a snapshot
+  with each doubling, and misses the single changes in between.
 - An event may be repeated under the id of a new shard. Identify events by key and dot.
 - A commit whose keys share a shard without a hash tag may reach other regions and watchers in parts.
-  Below release level 4, it may be refused afterwards. One tag, as in `{cart7}/items`, avoids both.";
+  One tag, as in `{cart7}/items`, avoids that.";
 
 /// Says what a split needs and changes.
 pub(super) fn print_plan(

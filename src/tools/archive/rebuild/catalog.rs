@@ -34,7 +34,7 @@ pub(super) fn cut_of(namespace: &Namespace) -> NamespaceCut {
         namespace_id: namespace.id.0,
         name: namespace.name.clone(),
         rule: namespace.rule.to_byte().into(),
-        level: level::of_region(level::STAMPS),
+        level: level::of_region(level::OLDEST),
         ..Default::default()
     }
 }

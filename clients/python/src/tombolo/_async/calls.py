@@ -15,7 +15,6 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
 from .. import _status as status
-from .._admin import POLICY_LEVEL
 from .._budget import Repeats
 from .._call import timeout_header
 from .._config import log
@@ -28,7 +27,6 @@ from .._proto.kv_pb2 import (
     CommitRequest,
     CommitResponse,
     GetRequest,
-    MutateRequest,
     TransactionAttempt,
 )
 from .._status import Safety, Verdict
@@ -144,8 +142,6 @@ async def _retry(
     trip.check_id()
     while True:
         router = await trip.router(until)
-        if router.topology.release[1] < POLICY_LEVEL and _has_typed_deadline(request):
-            await _check_typed_expiry(router, until)
         if monotonic() >= until:
             raise status.deadline_exceeded(last)
         trip.check_id()
@@ -204,21 +200,6 @@ def _keys_read(request: Message) -> Sequence[bytes]:
     if isinstance(request, BatchGetRequest):
         return request.keys
     return [request.key] if isinstance(request, GetRequest | GetHistoryRequest) else []
-
-
-def _has_typed_deadline(request: Message) -> bool:
-    if isinstance(request, CommitRequest):
-        return any(it.WhichOneof("expiration") for write in request.writes for it in write.mutate.operations)
-    return isinstance(request, MutateRequest) and any(it.WhichOneof("expiration") for it in request.operations)
-
-
-async def _check_typed_expiry(router: Router, until: float) -> None:
-    """Raises unless the region was upgraded meanwhile. Its nodes could ignore the deadline of a typed operation."""
-    await router.refresh(until)
-    region, level = router.topology.release
-    if level < POLICY_LEVEL:
-        message = f"typed values expire from release level {POLICY_LEVEL} on, which `{region}` lacks"
-        raise PreconditionError(message, reason="UPGRADE_NEEDED", metadata={"regions": region})
 
 
 async def _only_attempt(

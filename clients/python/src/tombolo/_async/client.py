@@ -13,22 +13,13 @@ from typing_extensions import Unpack
 from .. import _admin as admin
 from .. import _encode as encode
 from .. import _methods as methods
-from .._admin import (
-    ENCRYPTION_LEVEL,
-    INDEX_LEVEL,
-    MAX_LAG_LEVEL,
-    POLICY_LEVEL,
-    ClusterInfo,
-    NamespaceInfo,
-    Rule,
-    SplitStatus,
-)
+from .._admin import ClusterInfo, NamespaceInfo, Rule, SplitStatus
 from .._batch import Batch
 from .._config import TLS, Config, Endpoints, File, log
 from .._ledger import History
 from .._placement import Need, Purpose
 from .._policy import Elsewhere, Homes, MoreSettings
-from .._proto import cluster_pb2, kv_pb2, namespace_pb2, overview_pb2, policy_pb2, watch_pb2
+from .._proto import cluster_pb2, kv_pb2, namespace_pb2, overview_pb2, watch_pb2
 from .._session import Session
 from .._types import Consistency, Data, Deletion, Duration, RequestId
 from ..errors import (
@@ -369,8 +360,6 @@ class Client(Namespace):
                 return await self._existing(definition, settings, region, timeout)
         if region is None and (regions := self._scope.regions):
             region = min(regions.names, key=regions.is_down)
-        if definition.HasField("policy"):
-            await self._check_policy_support(region, definition.policy)
         request = namespace_pb2.CreateNamespaceRequest(
             namespace=definition, ack_regions=encode.integer(ack_regions, "ack_regions")
         )
@@ -407,27 +396,6 @@ class Client(Namespace):
             message = f"namespace `{name}` already exists, with another rule, hold or policy"
             raise AlreadyExistsError(message, code="ALREADY_EXISTS", reason="NAMESPACE_EXISTS")
         return self.namespace(name)
-
-    async def _check_policy_support(self, region: str | None, wanted: policy_pb2.NamespacePolicy) -> None:
-        """An earlier server would ignore a policy, and create the namespace in every region."""
-        cluster = await call(self._admin(region), methods.GET_CLUSTER, cluster_pb2.GetClusterRequest())
-        level, subject = POLICY_LEVEL, "policies need"
-        if wanted.replication.max_lag.ToTimedelta():
-            level, subject = MAX_LAG_LEVEL, "`max_lag` needs"
-        elif wanted.indexes.by_name:
-            level, subject = INDEX_LEVEL, "indexes need"
-        elif wanted.require_encryption:
-            level, subject = ENCRYPTION_LEVEL, "`require_encryption` needs"
-        if cluster.level >= level:
-            try:
-                request = namespace_pb2.GetNamespaceStatusRequest(name="default")
-                await call(self._admin(region), methods.GET_NAMESPACE_STATUS, request)
-                return
-            except InvalidArgumentError as error:
-                if error.code != "UNIMPLEMENTED":
-                    raise
-        message = f"{subject} release level {level} in all regions, but `{cluster.region}` is older"
-        raise PreconditionError(message, reason="UPGRADE_NEEDED", metadata={"regions": cluster.region})
 
     async def delete_namespace(self, name: str, *, etag: str | None = None, region: str | None = None) -> None:
         """Deletes a namespace and its keys in every region; with `etag`, only if it has not changed."""

@@ -5,15 +5,12 @@ Under `lww`, a deletion checks the dot, and takes the place of the value. Under 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from .. import _decode as decode
 from .. import _encode as encode
 from .. import _methods as methods
-from .._batch import Batch, Operations
+from .._batch import Batch
 from .._proto import kv_pb2
 from .._topology import hash_tag, regroup, shard_of
-from .._types import Deletion, Entry, Value
+from .._types import Deletion, Entry
 from ..errors import InternalError, TomboloError, TypeMismatchError
 from .jobs import gather
 from .keys import Keys
@@ -22,7 +19,6 @@ from .scope import Scope
 _PAGE_KEYS = 1024
 # Each key may need a check and a write.
 _COMMIT_KEYS_MAX = 64
-_REMOVALS_MAX = 1000
 _TOO_LARGE = ("TOO_MANY_ELEMENTS", "MESSAGE_TOO_LARGE")
 
 
@@ -75,9 +71,7 @@ async def _delete(scope: Scope, rule: str, entries: list[Entry]) -> list[bytes]:
             return [key for child in children for key in await _delete(scope, rule, child)]
         if (half := len(entries) // 2) and error.reason in (*_TOO_LARGE, "CROSS_HOME_BATCH", "CONFLICT_MOVED"):
             return await _delete(scope, rule, entries[:half]) + await _delete(scope, rule, entries[half:])
-        if error.reason == "TOO_MANY_ELEMENTS" and rule != "json":
-            await _delete_in_pages(scope, entries[0])
-        elif error.reason != "CONFLICT_MOVED":  # A document that has changed is kept whole.
+        if error.reason != "CONFLICT_MOVED":  # A document that has changed is kept whole.
             raise
     request = kv_pb2.BatchGetRequest(keys=[entry.key for entry in entries], keys_only=True)
     reply = await scope.read(scope.plan_read(), methods.BATCH_GET, request, entries[0].key)
@@ -97,45 +91,3 @@ async def _delete_unchanged(scope: Scope, entries: list[Entry]) -> list[bytes]:
         kept += [now.key for now in result.failed.values() if now]
         entries = [entry for check, entry in enumerate(entries) if check not in result.failed]
     return kept
-
-
-async def _delete_in_pages(scope: Scope, entry: Entry) -> None:
-    """For a set or map with more elements than one write may change. From release level 3 on, servers do this."""
-    request = kv_pb2.GetRequest(key=entry.key)
-    while True:
-        page = await scope.read(scope.plan_read(), methods.GET, request, entry.key)
-        values = decode.entry_of_pages(entry.key, [page]).values
-        removals = [removal for value in values for removal in _removals(value, ())]
-        for at in range(0, len(removals), _REMOVALS_MAX):
-            await _remove(scope, entry, removals[at : at + _REMOVALS_MAX])
-        request.element_token = page.next_element_token
-        if not page.next_element_token:
-            break
-    await _remove(scope, entry, Operations().delete()._operations)
-
-
-def _removals(value: Value, path: tuple[str, ...]) -> Iterator[kv_pb2.Operation]:
-    if isinstance(value, set):
-        for member in value:
-            yield from Operations().srem(member, field=path)._operations
-    elif isinstance(value, dict):
-        for name, field in value.items():
-            yield from _removals(field, (*path, name))
-    elif isinstance(value, tuple):
-        for of_one_type in value:
-            yield from _removals(of_one_type, path)
-    else:
-        yield from Operations().delete(field=path)._operations
-
-
-async def _remove(scope: Scope, entry: Entry, removals: list[kv_pb2.Operation]) -> None:
-    """What is refused even alone is left to the final deletion. If that fails, too, the key counts as kept."""
-    request = kv_pb2.MutateRequest(key=entry.key, operations=removals, context=entry.context)
-    try:
-        await scope.write(methods.MUTATE, request, entry.key)
-    except TomboloError as error:
-        if error.reason not in (*_TOO_LARGE, "TYPE_MISMATCH"):
-            raise
-        if half := len(removals) // 2:
-            await _remove(scope, entry, removals[:half])
-            await _remove(scope, entry, removals[half:])

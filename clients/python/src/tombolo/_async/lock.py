@@ -113,16 +113,10 @@ class _Lease:
     async def _take(self) -> None:
         sent = monotonic()
         result = await self.commit(Batch().check_absent(self.key).put(self.key, self.value, ttl=self.ttl))
-        # A server of release 0.3 does not recognize the value of an earlier attempt.
-        if _holder(result) == self.value.encode():
-            result = await self.renew()
         if not result:
             self.may_hold = False
             holder = _holder(result)[:200].decode(errors="replace")
             raise LockHeldError(f"the lock is held by {holder!r}", reason="LOCK_HELD")
-        # Such a server also takes the key of a global lock for an ordinary one.
-        if self.key.endswith(_GLOBAL) and result.writes[0].dot.region != 0:
-            raise PreconditionError("a global lock needs release level 3 in all regions", reason="UPGRADE_NEEDED")
         self.fencing_number = _fencing_number(result.writes[0].dot)
         # After a slow reply, as during an election, little or nothing may be left of the lease.
         until = monotonic() + self.scope.timeout()

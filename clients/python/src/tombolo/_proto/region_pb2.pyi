@@ -220,26 +220,14 @@ class ListLinksRequest(_message.Message):
     def __init__(self, peer_region: _Optional[str] = ..., namespace: _Optional[str] = ...) -> None: ...
 
 class ListLinksResponse(_message.Message):
-    __slots__ = ("links", "unreachable", "regions", "clocks")
+    __slots__ = ("links", "unreachable", "regions")
     LINKS_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
     REGIONS_FIELD_NUMBER: _ClassVar[int]
-    CLOCKS_FIELD_NUMBER: _ClassVar[int]
     links: _containers.RepeatedCompositeFieldContainer[Link]
     unreachable: _containers.RepeatedScalarFieldContainer[str]
     regions: _containers.RepeatedCompositeFieldContainer[SeenRegion]
-    clocks: _containers.RepeatedCompositeFieldContainer[RegionClock]
-    def __init__(self, links: _Optional[_Iterable[_Union[Link, _Mapping]]] = ..., unreachable: _Optional[_Iterable[str]] = ..., regions: _Optional[_Iterable[_Union[SeenRegion, _Mapping]]] = ..., clocks: _Optional[_Iterable[_Union[RegionClock, _Mapping]]] = ...) -> None: ...
-
-class RegionClock(_message.Message):
-    __slots__ = ("region", "clock_ahead_seconds", "clock_rejected_changes")
-    REGION_FIELD_NUMBER: _ClassVar[int]
-    CLOCK_AHEAD_SECONDS_FIELD_NUMBER: _ClassVar[int]
-    CLOCK_REJECTED_CHANGES_FIELD_NUMBER: _ClassVar[int]
-    region: str
-    clock_ahead_seconds: float
-    clock_rejected_changes: int
-    def __init__(self, region: _Optional[str] = ..., clock_ahead_seconds: _Optional[float] = ..., clock_rejected_changes: _Optional[int] = ...) -> None: ...
+    def __init__(self, links: _Optional[_Iterable[_Union[Link, _Mapping]]] = ..., unreachable: _Optional[_Iterable[str]] = ..., regions: _Optional[_Iterable[_Union[SeenRegion, _Mapping]]] = ...) -> None: ...
 
 class SeenRegion(_message.Message):
     __slots__ = ("region", "clock_ahead_seconds", "clock_rejected_changes", "client_addresses", "other_cluster_key", "level", "other_limits")

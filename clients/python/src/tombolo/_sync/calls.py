@@ -16,7 +16,6 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
 from .. import _status as status
-from .._admin import POLICY_LEVEL
 from .._budget import Repeats
 from .._call import timeout_header
 from .._config import log
@@ -29,7 +28,6 @@ from .._proto.kv_pb2 import (
     CommitRequest,
     CommitResponse,
     GetRequest,
-    MutateRequest,
     TransactionAttempt,
 )
 from .._status import Safety, Verdict
@@ -145,8 +143,6 @@ def _retry(
     trip.check_id()
     while True:
         router = trip.router(until)
-        if router.topology.release[1] < POLICY_LEVEL and _has_typed_deadline(request):
-            _check_typed_expiry(router, until)
         if monotonic() >= until:
             raise status.deadline_exceeded(last)
         trip.check_id()
@@ -205,21 +201,6 @@ def _keys_read(request: Message) -> Sequence[bytes]:
     if isinstance(request, BatchGetRequest):
         return request.keys
     return [request.key] if isinstance(request, GetRequest | GetHistoryRequest) else []
-
-
-def _has_typed_deadline(request: Message) -> bool:
-    if isinstance(request, CommitRequest):
-        return any(it.WhichOneof("expiration") for write in request.writes for it in write.mutate.operations)
-    return isinstance(request, MutateRequest) and any(it.WhichOneof("expiration") for it in request.operations)
-
-
-def _check_typed_expiry(router: Router, until: float) -> None:
-    """Raises unless the region was upgraded meanwhile. Its nodes could ignore the deadline of a typed operation."""
-    router.refresh(until)
-    region, level = router.topology.release
-    if level < POLICY_LEVEL:
-        message = f"typed values expire from release level {POLICY_LEVEL} on, which `{region}` lacks"
-        raise PreconditionError(message, reason="UPGRADE_NEEDED", metadata={"regions": region})
 
 
 def _only_attempt(route: Route, method: Method[Reply], request: Message, patience: Patience, until: float) -> Reply:

@@ -52,8 +52,7 @@ class Conflicts:
         rows: Listing[Conflict] = Listing()
         while _wants_page(rows, request, limit):
             reply = self._ask(methods.LIST_CONFLICTS, request)
-            # An older server ignores the filter.
-            rows.extend(it for it in map(ledger.conflict, reply.conflicts) if reviewed in (None, it.review is not None))
+            rows.extend(map(ledger.conflict, reply.conflicts))
             if not _turn_page(rows, request, reply):
                 break
         return rows

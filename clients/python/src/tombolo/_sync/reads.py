@@ -13,7 +13,7 @@ from .. import _status as status
 from .._proto import kv_pb2, types_pb2
 from .._text import to_text
 from .._types import Entry, Page
-from ..errors import InternalError, PreconditionError, TomboloError, UnavailableError
+from ..errors import InternalError, TomboloError, UnavailableError
 from .calls import Resumable
 from .jobs import gather
 from .scope import Read, Scope
@@ -111,8 +111,6 @@ def scan(
         while limit != 0:
             request.limit = limit or 0
             page = _next_page(stream, request, monotonic() + read.timeout, may_wait)
-            if isinstance(request, kv_pb2.ScanRequest):
-                _check_delimiter(request, page)
             if progress and page.incomplete:
                 progress.incomplete = True
             scope.observe(read.token, page)
@@ -144,14 +142,6 @@ def await_session(scope: Scope, prefix: bytes, start: bytes = b"", end: bytes = 
     if read.token:
         read_page(scope, read, kv_pb2.ScanRequest(prefix=prefix, start_key=start, end_key=end, keys_only=True), 1)
     return bool(read.token)
-
-
-def _check_delimiter(request: kv_pb2.ScanRequest, page: kv_pb2.ScanResponse) -> None:
-    """An earlier server ignores the delimiter, and returns the keys that it should have cut."""
-    keys = (result.key for result in page.results if not result.is_prefix)
-    if request.delimiter and any(request.delimiter in key[len(request.prefix) :] for key in keys):
-        message = "a scan with a delimiter needs release 0.5, but the node that has answered is older"
-        raise PreconditionError(message, reason="NODE_TOO_OLD")
 
 
 def _next_page(

@@ -103,8 +103,8 @@ const dots = (details) => details.current.map((it) => dotOf(it.dot)).join();
 /** @param {ConflictDetails} details */
 const inMap = (details) => details.rule === 'RULE_MAP';
 
-/** Whether a decision is an operation on a map. @param {ConflictDetails & { cannotRestore?: boolean }} details @param {Decision} decision */
-const mutates = (details, decision) => inMap(details) && (decision !== 'restore' || details.cannotRestore);
+/** Whether a decision is an operation on a map. @param {ConflictDetails} details @param {Decision} decision */
+const mutates = (details, decision) => inMap(details) && decision !== 'restore';
 
 /** What became of the key after the winner's write. @param {ConflictDetails} details */
 function since({ conflict: { loser, fieldPath }, current }) {
@@ -182,22 +182,18 @@ function command(namespace, shown, decision) {
 }
 
 /**
- * Below release level 3, a conflict in a map has no context, which its command line needs. It is read before the values, so that it covers no later write.
  * A field of a document may be absent because of an `obstacle`.
  * @param {string} namespace @param {string} id @param {AbortSignal} signal
  */
 async function readConflict(namespace, id, signal) {
-  const read = () => get(url`/v1/conflicts/${namespace}/${id}`, {}, { signal });
-  const details = await read();
+  const details = await get(url`/v1/conflicts/${namespace}/${id}`, {}, { signal });
   const { fieldPath } = details.conflict;
   const key = keyOf(details.conflict);
   if (hasDocuments(details) && !details.current.length) {
     const { versions } = await readKey(namespace, key, readOptions(), signal).catch(() => readKey(namespace, key, readOptions(true), signal));
     return { ...details, obstacle: obstacle(versions[0]?.value?.data, fieldPath) };
   }
-  if (!inMap(details) || details.context) return details;
-  const entry = await readKey(namespace, key, { ...readOptions(true), fieldPath, elementLimit: 1 }, signal).catch(() => undefined);
-  return { ...(await read()), context: entry?.context, cannotRestore: true };
+  return details;
 }
 
 /** @param {DroppedProps} props */

@@ -22,7 +22,6 @@ const dataKey = (it) => html`<div class="nowrap">Key ${it.id}: ${plural(it.files
 
 /** @param {{ region: string, nodes: Node[] }} props */
 export function Encryption({ region, nodes }) {
-  // In the report of an older release, no node has the field.
   if (!nodes.some((it) => it.encryption)) return null;
   if (!nodes.some((it) => it.encryption?.encrypted)) {
     const title = nodes.some(isSilent) ? 'No responding node encrypts its files' : 'No node encrypts its files';
