@@ -333,19 +333,10 @@ fn lines(errors: &[anyhow::Error]) -> String {
 /// Timeout for tasks that are still running when the node or command has stopped.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The code with which a service manager wants a server to exit if a restart cannot help.
-fn refusal_code() -> anyhow::Result<Option<ExitCode>> {
-    const VARIABLE: &str = "TOMBOLO_REFUSAL_EXIT_CODE";
-    let Some(value) = std::env::var_os(VARIABLE) else { return Ok(None) };
-    let code = value.to_str().and_then(|text| text.parse::<u8>().ok());
-    Ok(Some(code.with_context(|| format!("{VARIABLE}: expected a number from 0 to 255"))?.into()))
-}
+/// The exit code of a server for which a restart cannot help.
+const REFUSED: u8 = 78;
 
 fn run_server(args: &ServerArgs) -> ExitCode {
-    let refusal_code = match refusal_code() {
-        Ok(code) => code,
-        Err(error) => return refuse(&error),
-    };
     node::forbid_core_dumps();
     let (log, _flushed) = match LogQueue::start(std::io::stderr()) {
         Ok(started) => started,
@@ -359,16 +350,19 @@ fn run_server(args: &ServerArgs) -> ExitCode {
         Ok(loaded) => loaded,
         Err(error) => {
             // The file's disk may not be mounted yet.
-            let code = refusal_code.filter(|_| !matches!(error, config::ConfigError::Read { .. }));
-            return fail(&error.to_string(), code.unwrap_or(USAGE.into()));
+            let is_unread = matches!(error, config::ConfigError::Read { .. });
+            return fail(
+                &error.to_string(),
+                ExitCode::from(if is_unread { USAGE } else { REFUSED }),
+            );
         }
     };
     // The assignment writes to the data directory before the node reads its keys and certificates.
     if loaded.is_unassigned
         && let Err(problems) = check(&loaded, false)
     {
-        let code = refusal_code.filter(|_| problems.iter().any(is_refusal));
-        return fail(&lines(&problems), code.unwrap_or(USAGE.into()));
+        let code = if problems.iter().any(is_refusal) { REFUSED } else { USAGE };
+        return fail(&lines(&problems), code.into());
     }
     let settings = &loaded.config.log;
     let telemetry = match telemetry::init(settings.format, &settings.filter, log.clone()) {
@@ -391,7 +385,7 @@ fn run_server(args: &ServerArgs) -> ExitCode {
             let is_invalid =
                 error.is::<InvalidKeyFile>() || error.is::<KeyProblem>() || error.is::<TlsError>();
             let code = if is_invalid { USAGE.into() } else { ExitCode::FAILURE };
-            fail(&one_line(&error), refusal_code.filter(|_| is_refusal(&error)).unwrap_or(code))
+            fail(&one_line(&error), if is_refusal(&error) { REFUSED.into() } else { code })
         }
     }
 }

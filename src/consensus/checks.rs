@@ -15,8 +15,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
+use tombolo_core::Command;
 use tombolo_core::command::Compare;
-use tombolo_core::{Command, level};
 use tombolo_proto::internal::v1 as pb;
 use tombolo_storage::{Checkpoint, Finding};
 
@@ -354,10 +354,9 @@ impl Checker {
 }
 
 impl Group {
-    /// Whether the release level has comparisons, and the shard is not about to end.
+    /// Whether the replicas are compared, because the shard is not about to end.
     pub(crate) fn compares(&self) -> bool {
-        level::HEALING <= self.proposals().level()
-            && self.store().sealed().is_none_or(|it| it.is_catalog())
+        self.store().sealed().is_none_or(|it| it.is_catalog())
     }
 
     /// Makes the replicas compare their data, and with `scrubs` read all of it. Returns the entry's index, unless

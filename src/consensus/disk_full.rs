@@ -24,8 +24,6 @@ const BACKLOG_BYTES_MAX: u64 = 16 << 20;
 pub struct Disks {
     pub full: BTreeSet<u64>,
     pub silent: BTreeSet<u64>,
-    /// The full nodes of earlier releases. They would serve outdated data, so their shards stop growing instead.
-    pub unaware: BTreeSet<u64>,
     /// Groups and full members that are treated as if the others had no majority.
     pub needed: BTreeSet<(u64, u64)>,
 }
@@ -45,7 +43,7 @@ impl Disks {
         member: u64,
     ) -> bool {
         let members = &leader.membership_config;
-        if !self.full.contains(&member) || member == leader.id || self.unaware.contains(&member) {
+        if !self.full.contains(&member) || member == leader.id {
             return false;
         } else if self.has_room(members, None) && !self.needed.contains(&(log.id(), member)) {
             return true;
@@ -76,8 +74,7 @@ impl Group {
         let disks = self.transport().disks.read();
         let other =
             || members.voter_ids().find(|it| disks.full.contains(it) && *it != self.node().0);
-        let unaware = members.nodes().map(|it| *it.0).find(|it| disks.unaware.contains(it));
-        unaware.or(own.or_else(other).filter(|_| !disks.has_room(&members, own))).map(NodeId)
+        own.or_else(other).filter(|_| !disks.has_room(&members, own)).map(NodeId)
     }
 
     /// Whether this leader withholds entries from a member.

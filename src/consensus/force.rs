@@ -103,9 +103,8 @@ impl Group {
         let nodes = BTreeMap::from_iter(learners.chain([own]).map(|it| (it, member.clone())));
         let members = Membership::new(vec![[own].into()], nodes).map_err(io::Error::other)?;
         let begin = child.filter(|_| self.store().position().is_none()).map(Command::BeginChild);
-        let level = if begin.is_some() { level::HEALING } else { level::FIRST };
         let commands = Vec::from_iter(begin.iter().chain([command]).map(|it| it.to_bytes()));
-        let batch = encode_batch(level, self.branch(), &commands);
+        let batch = encode_batch(level::OLDEST, self.branch(), &commands);
         tracing::warn!(shard = %self.shard(), order.term, "forcing this replica to be the only voter");
         // In one append, so that no crash leaves the members without the command.
         let payloads =

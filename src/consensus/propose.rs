@@ -127,7 +127,7 @@ impl State {
 impl Batcher {
     pub(crate) fn new(tasks: Tasks) -> Self {
         let state = State { queues: Vec::new(), pace: Pace::default(), planned: Due::Never };
-        let (level, state) = (AtomicU32::new(level::FIRST), Mutex::new(state));
+        let (level, state) = (AtomicU32::new(level::OLDEST), Mutex::new(state));
         Self { shared: Arc::new(Shared { level, state, wake: Notify::new(), tasks }) }
     }
 
@@ -197,11 +197,6 @@ impl fmt::Debug for Proposals {
 }
 
 impl Proposals {
-    /// Returns the release level of new entries.
-    pub(crate) fn level(&self) -> u32 {
-        self.shared.level.load(Ordering::Relaxed)
-    }
-
     /// Returns the numbers of entries and of commands submitted to Raft since the start.
     pub(crate) fn proposed(&self) -> (u64, u64) {
         self.shared.state.lock().queues[self.queue].proposed()

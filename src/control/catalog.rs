@@ -11,10 +11,10 @@ mod access;
 mod attachments;
 mod deletions;
 mod erasures;
-mod format5;
 mod history;
 mod labels;
 mod membership;
+mod migrate;
 mod numbers;
 mod regressed;
 mod takeover;
@@ -29,7 +29,6 @@ use tombolo_core::{
     Content, Dot, NamespaceId, RegionId,
     catalog::{BackupReport, NAMESPACES_MAX, Namespace, PolicyEntry, Region, RegionBackups},
     command::{Check, Condition, Operation, Write, WriteOutcome},
-    level::POLICIES,
     members::{Decision, DecisionError},
     policy::{NamespacePolicy, PolicyError, Wanted},
 };
@@ -67,13 +66,6 @@ pub enum CatalogError {
     /// The policy is not changed in this way.
     #[error(transparent)]
     Policy(#[from] PolicyError),
-    /// Upgrade these regions.
-    #[error(
-        "namespace policies need release level 2 in all regions, but these are not known to have it: \
-         `{}`",
-        .0.join("`, `")
-    )]
-    UpgradeNeeded(Vec<String>),
     /// Choose another name.
     #[error("namespace `{0}` already exists")]
     Exists(String),
@@ -193,7 +185,6 @@ impl CatalogWriter {
         let (topology, key) = (self.shards.topology(), Namespace::catalog_key(&requested.name));
         versions::check_comment(&change.author.comment)?;
         self.await_home(deadline).await?;
-        self.await_levels(deadline).await;
         let _serialized = self.changes.lock().await;
         for _ in 0..CREATE_ATTEMPTS {
             if let Some(present) = self.read_entry(&key, deadline).await? {
@@ -206,7 +197,6 @@ impl CatalogWriter {
                 return Ok((namespace, policy));
             }
             let basis = self.read_home_basis(deadline).await?;
-            self.check_policy_level()?;
             let (namespace, checks, mut operations) = self.prepare_creation(&requested)?;
             let (initial, author) =
                 (NamespacePolicy::initial(&namespace), self.author_now(&change.author));
@@ -347,10 +337,7 @@ impl CatalogWriter {
             let mut operations =
                 vec![put(key.clone(), region.with_decision(member, &topology.key).to_bytes())];
             // A version that removes holders must name every region that has held the namespace.
-            if present.is_none()
-                && matches!(decision, Decision::Add { .. })
-                && POLICIES <= topology.levels.of(topology.region)
-            {
+            if present.is_none() && matches!(decision, Decision::Add { .. }) {
                 operations.push(self.outdate_bases());
             }
             if let WriteOutcome::Written(_) = self.commit(checks, operations, deadline).await? {

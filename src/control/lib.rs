@@ -28,7 +28,7 @@ pub use self::{
     },
     placement::{NodesError, OtherNodes, Placement, ShardFacts, Unanswered},
     policy::{PolicyRollout, Purges},
-    split::{ShardSplit, SplitPhase, SplitProgress, SplitStep, Splits, UnreadyRegions},
+    split::{ShardSplit, SplitPhase, SplitProgress, SplitStep, Splits},
     supervisor::{DropStep, Supervisor, deleted_shards},
 };
 

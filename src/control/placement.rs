@@ -6,6 +6,7 @@
 mod encryption;
 mod facts;
 mod levels;
+mod migrate;
 mod survey;
 
 use std::{
@@ -20,7 +21,6 @@ use tombolo_core::{
     NamespaceId, NodeId,
     allocator::with_first_hosts,
     command::ChangeRoster,
-    level::LOCAL,
     roster::{Addresses, Roster, RosterError, RosterNode},
 };
 use tombolo_shard::{Consistency, ShardError, Shards, catalog::Node};
@@ -110,9 +110,9 @@ impl Placement {
     /// Creates the roster from the configured nodes, if the region has none. Those that respond support
     /// `level`.
     ///
-    /// It waits for all nodes, because a missing one may run an earlier release. If another region writes
-    /// at level 3 or above, such a node would be of no use, and a majority is enough. It is also enough for a large new
-    /// region after a while, because that has no shards until the roster names their hosts.
+    /// It waits for all nodes, because a missing node may run an earlier release. A majority is enough if another region
+    /// writes at `level`, or if this region is older than rosters. It is also enough for a large new region after a
+    /// while, because that has no shards until the roster names their hosts.
     ///
     /// # Errors
     /// See [`Self::change_roster`].
@@ -124,13 +124,12 @@ impl Placement {
     ) -> Result<(), NodesError> {
         let (topology, survey) = (self.shards.topology(), self.survey_region());
         let awaits_hosts = self.shards.local_replicas().len() < survey.shards.len();
-        let is_needed = LOCAL < level
-            && if awaits_hosts {
-                LATE_NODES_WAIT < self.founding_since.get_or_init(Instant::now).elapsed()
-                    && 2 * survey.silent.len() < topology.nodes().len()
-            } else {
-                level == topology.levels.needed()
-            };
+        let is_needed = if awaits_hosts {
+            LATE_NODES_WAIT < self.founding_since.get_or_init(Instant::now).elapsed()
+                && 2 * survey.silent.len() < topology.nodes().len()
+        } else {
+            level == topology.levels.needed() || migrate::predates_rosters(&self.shards)
+        };
         // Otherwise a restart would take the hosts for proof that the region has data of its own.
         let members = self.shards.catalog_shard().store().members();
         let awaits_join = topology.joins && members.recorded(topology.region).is_none();

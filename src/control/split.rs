@@ -26,7 +26,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tombolo_core::{MemberState, NodeId, RegionId, ShardId, level::SPLITS};
+use tombolo_core::{MemberState, NodeId, RegionId, ShardId};
 use tombolo_shard::Shards;
 
 pub(crate) use self::splitter::Splitter;
@@ -35,14 +35,6 @@ pub use self::{
     progress::{ShardSplit, SplitPhase, SplitProgress},
 };
 use crate::placement::Placement;
-
-/// The regions, other than fenced and removed ones, because of which shards must not split.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct UnreadyRegions {
-    /// Those that are not known to have release level 3.
-    pub below_level: Vec<RegionId>,
-    pub not_active: Vec<(RegionId, MemberState)>,
-}
 
 /// The splits of this region, and this node's part in them.
 pub struct Splits {
@@ -62,17 +54,17 @@ impl Splits {
         Self { shards: placement.shards.clone(), placement, reports, decision, suspension }
     }
 
-    /// Checks this region and its peers before a split. Only on the leader of the catalog's shard.
-    pub async fn unready_regions(&self, deadline: Instant) -> UnreadyRegions {
-        let below_level = self.shards.await_written_level(SPLITS, deadline).await;
+    /// This region and those of its peers that are not active, so that shards must not split. Only on the leader of the
+    /// catalog's shard.
+    pub async fn unready_regions(&self, deadline: Instant) -> Vec<(RegionId, MemberState)> {
+        self.shards.await_own_level(deadline).await;
         let topology = self.shards.topology();
         let listed = topology.region(topology.region).map(|it| it.member());
         let own = self.shards.ids().filter_map(|id| self.shards.member_in(id)).chain(listed);
         let own = own.map(|it| it.state).find(|&state| state != MemberState::Active);
         let peers = topology.peers().into_iter().map(|it| (it.id, it.member().state));
         let all = own.map(|state| (topology.region, state)).into_iter().chain(peers);
-        let not_active = all.filter(|&(_, state)| state != MemberState::Active).collect();
-        UnreadyRegions { below_level, not_active }
+        all.filter(|&(_, state)| state != MemberState::Active).collect()
     }
 
     /// The shards that this node is splitting.

@@ -30,7 +30,6 @@ use self::planner::Planner;
 pub use self::survey::{GroupReport, Limits, NodeStatus, Survey};
 use crate::{
     id::{NodeId, ShardId},
-    level::{FIRST_HOSTS, PLACEMENT},
     roster::{Hosts, Roster, RosterError, is_zone},
 };
 
@@ -86,7 +85,7 @@ pub enum Blocker {
 
 /// Ends and begins moves.
 pub fn plan(roster: &Roster, survey: &Survey) -> Plan {
-    if roster.level < PLACEMENT {
+    if roster.version == 0 {
         return Plan::default();
     }
     let Some(mut next) = placed(roster, survey) else { return Plan::default() };
@@ -98,10 +97,10 @@ pub fn plan(roster: &Roster, survey: &Survey) -> Plan {
 }
 
 /// Adds hosts to the `first` roster of a region whose nodes have only the catalog's shard. They are among the nodes that
-/// respond. `None` if the level is too low, or a node has another shard.
+/// respond. `None` if a node has another shard.
 pub fn with_first_hosts(first: &Roster, survey: &Survey) -> Option<Roster> {
     let mut replicas = survey.nodes.values().flat_map(|status| &status.replicas);
-    if first.level < FIRST_HOSTS || replicas.any(|shard| *shard != survey.catalog) {
+    if replicas.any(|shard| *shard != survey.catalog) {
         return None;
     }
     let voters = first.nodes.keys().copied().collect();
@@ -123,8 +122,8 @@ pub fn move_replica(
     shard: ShardId,
     (from, to): (NodeId, NodeId),
 ) -> Result<Option<Roster>, RosterError> {
-    if roster.level < PLACEMENT {
-        return Err(RosterError::NoPlacement);
+    if roster.version == 0 {
+        return Err(RosterError::NotFounded);
     }
     let refused = |blocker| RosterError::CannotMove { shard, blocker };
     if roster.is_placed() && survey.awaits_replacement(roster, shard) {

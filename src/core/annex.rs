@@ -1,4 +1,4 @@
-//! The annex of a namespace: what a shard keeps about it beside its data. It needs release level 3.
+//! The annex of a namespace: what a shard keeps about it beside its data.
 //!
 //! An annex is erased with its namespace, so it is the place for everything that has keys or values, or
 //! opens them. All nodes of a region have the same annex. Streams and backups do not carry it.
@@ -51,17 +51,17 @@ pub enum AnnexEntry {
     LateWrite(LateWrite),
     /// See [`crate::lock::fencing`]. Only in the annex of the catalog's namespace, in any shard.
     FencingCounter(u64),
-    /// When the shard last dropped the result of a commit that may be incomplete. Needs release level 4.
+    /// When the shard last dropped the result of a commit that may be incomplete.
     CommitsForgotten(HybridTime),
-    /// The rule of restored data, for a region that splits before it has the catalog. Needs release level 5.
+    /// The rule of restored data, for a region that splits before it has the catalog.
     RestoredRule(Rule),
-    /// The incarnation that the shard began without having lost anything. Needs release level 5. Only in the annex of
+    /// The incarnation that the shard began without having lost anything. Only in the annex of
     /// the catalog's namespace, in any shard.
     Intact(u32),
     /// When this region made those of its writes that were next for another region, and were then trimmed from the
-    /// change log. Needs release level 5.
+    /// change log.
     TrimmedTimes(BTreeMap<Dot, HybridTime>),
-    /// How far the shard is with the erasures of keys. Needs release level 5.
+    /// How far the shard is with the erasures of keys.
     Erasures(ErasureMarks),
     /// Needs release level 6. Only in the annex of the catalog's namespace, in any shard.
     Readers(Readers),

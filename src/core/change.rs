@@ -10,10 +10,10 @@ use bytes::Bytes;
 use crate::{
     branch::Branch,
     codec::{Codec, DecodeError, Reader, Writer, enclosed},
-    format5,
     hlc::HybridTime,
     id::{Actor, Dot},
     ledger::Cause,
+    migrate::format5,
     record::{Content, Delta, Eviction, Sibling, decode_epoch, encode_epoch},
     request::{RequestKey, Tags},
     stamp::Stamp,
@@ -36,7 +36,7 @@ pub struct Change {
     pub commit: Vec<u64>,
     /// At least one.
     pub deltas: Vec<Delta>,
-    /// Absent below [`crate::level::STAMPS`].
+    /// Absent in the changes of release levels 1 to 4.
     pub stamp: Option<Stamp>,
 }
 

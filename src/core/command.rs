@@ -39,12 +39,11 @@ use crate::{
     annex::ChangeAnnex,
     codec::{Codec, DecodeError, Reader, Writer, variants},
     commit::{Step, StepOutcome},
-    format5,
     id::{Actor, RegionId, RequestId},
     index::ChangeIndexes,
     integrity::ChangeIntegrity,
-    level,
     members::Members,
+    migrate::{format5, read_batch_level, write_batch_level},
     split::{Seal, SealRefusal},
 };
 
@@ -62,9 +61,8 @@ pub enum Command {
     Stage(Stage),
     Advance(Advance),
     Fold(Fold),
-    /// Needs the release level [`MARKED_EXPIRY`](level::MARKED_EXPIRY) in all regions.
     Expire(Expire),
-    /// The same below that level. Except under `lww`, its deletions look like those of clients.
+    /// The same in the logs of release levels 1 and 2. Except under `lww`, its deletions look like those of clients.
     ExpireUnmarked(Expire),
     /// Changes how this region pulls from another.
     SetLink(RegionId, LinkSetting),
@@ -89,12 +87,10 @@ pub enum Command {
     ChangeIntegrity(Box<ChangeIntegrity>),
     /// Tells a child which keys are its own, if a forced recovery has started it without its parent's data.
     BeginChild(crate::split::Position),
-    /// Needs the release level [`COMMITS`](level::COMMITS) in all regions.
     Step(Box<Step>),
-    /// Needs the release level [`KEY_ERASURES`](level::KEY_ERASURES) in all regions.
     EraseRecords(EraseRecords),
     ChangeIndexes(Box<ChangeIndexes>),
-    /// Needs the release level [`ERASED_LOGS`](level::ERASED_LOGS).
+    /// Needs the release level [`ERASED_LOGS`](crate::level::ERASED_LOGS).
     EraseLogged(EraseLogged),
 }
 
@@ -183,9 +179,6 @@ pub struct Batch {
     pub commands: Vec<Command>,
 }
 
-const BATCH_VERSION: u8 = 3;
-/// The same format, with the level after the version.
-const BATCH_WITH_LEVEL_VERSION: u8 = 4;
 /// The tag of [`Command::Write`].
 const WRITE: u8 = 1;
 /// The tag of [`Command::StartOver`].
@@ -260,12 +253,7 @@ impl Step {
 /// Encodes the payload of a log entry from encoded commands. `level` is the region's release level.
 pub fn encode_batch(level: u32, branch: u32, commands: &[Bytes]) -> Bytes {
     Writer::exact(|writer| {
-        if level == level::FIRST {
-            writer.u8(BATCH_VERSION);
-        } else {
-            writer.u8(BATCH_WITH_LEVEL_VERSION);
-            writer.varint(u64::from(level));
-        }
+        write_batch_level(writer, level);
         writer.varint(u64::from(branch));
         writer.count(commands.len());
         for command in commands {
@@ -281,7 +269,7 @@ pub fn encode_batch(level: u32, branch: u32, commands: &[Bytes]) -> Bytes {
 /// then stop, because it would diverge from the others if it skipped a command.
 pub fn decode_batch(bytes: Bytes) -> Result<Batch, DecodeError> {
     let mut reader = Reader::new("command batch", bytes);
-    let level = read_level(&mut reader)?;
+    let level = read_batch_level(&mut reader)?;
     let branch = reader.u32()?;
     let commands = reader.list(2, |reader| Command::from_bytes(reader.bytes()?))?;
     reader.finish()?;
@@ -294,21 +282,9 @@ pub fn decode_batch(bytes: Bytes) -> Result<Batch, DecodeError> {
 /// If the batch has an unknown format.
 pub fn level_of_batch(batch: &Bytes) -> Result<u32, DecodeError> {
     if format5::is_batch(batch) {
-        return Ok(level::FIRST);
+        return Ok(format5::LEVEL);
     }
-    read_level(&mut Reader::new("command batch", batch.clone()))
-}
-
-fn read_level(reader: &mut Reader) -> Result<u32, DecodeError> {
-    match reader.u8()? {
-        BATCH_VERSION => Ok(level::FIRST),
-        BATCH_WITH_LEVEL_VERSION => match reader.u32()? {
-            // These levels have the other version.
-            level @ ..=level::FIRST => Err(reader.invalid(level.into())),
-            level => Ok(level),
-        },
-        version => Err(DecodeError::Version { what: "command batch", version }),
-    }
+    read_batch_level(&mut Reader::new("command batch", batch.clone()))
 }
 
 /// The incarnation that a region begins with this batch, if it has a [`StartOver`]. Does not decode
@@ -328,7 +304,7 @@ pub fn has_compare(batch: &Bytes) -> bool {
 fn last_with_tag(batch: &Bytes, tag: u8) -> Option<Command> {
     let mut reader = Reader::new("command batch", batch.clone());
     if !reader.skip_if(format5::BATCH_VERSION) {
-        read_level(&mut reader).ok()?;
+        read_batch_level(&mut reader).ok()?;
         reader.u32().ok()?;
     }
     let mut last = None;

@@ -1,4 +1,4 @@
-//! Erasures of keys: what they select, and their entries in the catalog. They need release level 5.
+//! Erasures of keys: what they select, and their entries in the catalog.
 //!
 //! An erasure has a time. It removes what was written to its keys until then, in any region, and keeps later
 //! writes. `progress` has the steps.

@@ -449,8 +449,7 @@ impl Build {
     }
 }
 
-/// The command that changes a shard's [`Indexes`]. The store derives the entries at the end of the run ([`update`]). It
-/// needs the release level [`INDEXES`](crate::level::INDEXES).
+/// The command that changes a shard's [`Indexes`]. The store derives the entries at the end of the run ([`update`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeIndexes {
     pub namespace: NamespaceId,

@@ -1,4 +1,4 @@
-//! What a shard remembers about a namespace in order to tell lost data from deleted data. It needs release level 4.
+//! What a shard remembers about a namespace in order to tell lost data from deleted data.
 //!
 //! Not here: how damage is found (`tombolo-storage`), and the rules that use these facts ([`crate::repair`]).
 

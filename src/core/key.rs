@@ -4,7 +4,7 @@
 pub const KEY_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of writes in a commit, of the failed checks in its outcome, and of keys in a batch read.
 pub const BATCH_OPERATIONS_MAX: usize = 128;
-/// Maximum number of checks in a commit. Below [`crate::level::RANGE_CHECKS`], they count as writes.
+/// Maximum number of checks in a commit.
 pub const CHECKS_MAX: usize = 1024;
 /// Maximum number of ranges that a commit checks. Together, they count at most [`CHECKS_MAX`] keys.
 pub const RANGES_MAX: usize = 64;

@@ -216,7 +216,7 @@ pub struct LedgerHead {
 const HEAD_VERSION: u8 = 1;
 /// The same format, followed by the review.
 const HEAD_REVIEWED_VERSION: u8 = 2;
-/// The first format, followed by the mark. Needs release level 3.
+/// The first format, followed by the mark.
 const HEAD_REOPENED_VERSION: u8 = 3;
 
 impl LedgerHead {

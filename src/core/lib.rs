@@ -12,7 +12,7 @@
 //! [`split`] divides shards, and [`commit`] spans several.
 //! [`reports`] and [`stability`] determine which data may be dropped. [`access`] decides what
 //! callers may do, and [`policy`] where a namespace may be and who writes it.
-//! [`format5`] reads the data of the first release.
+//! [`migrate`] reads the data of earlier releases.
 //!
 //! Not here: storage, consensus, networks, and every decision about *when* something happens.
 
@@ -34,7 +34,6 @@ pub mod element;
 pub mod erasure;
 pub mod execute;
 pub mod feed;
-pub mod format5;
 pub mod hlc;
 pub mod id;
 pub mod index;
@@ -49,6 +48,7 @@ pub mod limits;
 pub mod lock;
 pub mod members;
 pub mod merkle;
+pub mod migrate;
 pub mod outgoing;
 pub mod pending;
 pub mod policy;

@@ -166,7 +166,7 @@ pub enum Content {
         upto: u64,
         /// Whether the share has expired. Always false below release level 3.
         is_expiry: bool,
-        /// For a bounded counter, the accounts of the deleted share. Needs release level 5.
+        /// For a bounded counter, the accounts of the deleted share.
         accounts: Vec<Reversal>,
     },
     /// The value of the root of a document that expires ([`crate::document`]).

@@ -29,9 +29,9 @@ pub use self::placement::{
 };
 use crate::{
     allocator::Blocker,
-    codec::{AddedFlag, Codec, DecodeError, Reader, Writer, fields},
+    codec::{Codec, DecodeError, Reader, Writer, fields},
     id::{NodeId, ShardId},
-    level::{LOCAL, PLACEMENT, SPLIT_CANCELLATIONS, outdated, released, understood},
+    level::{OLDEST, outdated, understood},
     split::SplitDecision,
 };
 
@@ -52,21 +52,20 @@ pub type Voters = BTreeMap<ShardId, BTreeSet<NodeId>>;
 pub struct Roster {
     /// Increases with every change; 0 before the first.
     pub version: u64,
-    /// The release level of the region ([`crate::level`]).
+    /// The release level of the region ([`crate::level`]). Both levels can be below [`OLDEST`] until the next change.
     pub level: u32,
-    /// The level that all regions are known to have; 0 below level 3.
+    /// The level that all regions are known to have.
     pub shared_level: u32,
     /// The id of the next new node.
     pub next_id: u64,
     /// Lower ids that no node has had, because one with a higher id in its certificate joined first.
-    /// Empty below level 3.
     pub skipped_ids: BTreeSet<NodeId>,
     pub nodes: BTreeMap<NodeId, RosterNode>,
     /// The first and the last nodes that were removed. They stay connected while they are members of a
     /// group.
     pub removed: BTreeMap<NodeId, RosterNode>,
     pub placement: Placement,
-    /// Whether all of `nodes` are known to encrypt their files. False below level 3.
+    /// Whether all of `nodes` are known to encrypt their files.
     pub is_encrypted: bool,
     /// `None` if no split was ever decided.
     pub split: Option<SplitDecision>,
@@ -75,7 +74,7 @@ pub struct Roster {
 /// A node of the roster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RosterNode {
-    /// The random id of its data directory. From level 3 on, it is empty until the node has started.
+    /// The random id of its data directory. It is empty until the node has started.
     pub directory: String,
     pub addresses: Addresses,
     /// Whether the node must not lead shards, because an operator is about to stop it.
@@ -246,10 +245,8 @@ pub enum RosterError {
          `tombolo ctl node remove`"
     )]
     FewerReplicas(NodeId),
-    #[error(
-        "placement needs release level 3: upgrade all nodes, and run `tombolo ctl upgrade finish`"
-    )]
-    NoPlacement,
+    #[error("this region has not recorded its nodes yet: start all of them")]
+    NotFounded,
     #[error("a shard can have from {REPLICAS_MIN} to {REPLICAS_MAX} replicas, not {0}")]
     Replicas(u32),
     #[error("cannot move shard {shard}: {blocker}")]
@@ -277,7 +274,7 @@ impl Roster {
     pub fn new(level: u32, nodes: impl IntoIterator<Item = (NodeId, RosterNode)>) -> Self {
         let nodes: BTreeMap<_, _> = nodes.into_iter().collect();
         let next_id = nodes.last_key_value().map_or(1, |(last, _)| last.0 + 1);
-        Self { version: 1, level, next_id, nodes, ..Self::default() }
+        Self { version: 1, level, shared_level: OLDEST, next_id, nodes, ..Self::default() }
     }
 
     /// Encodes a copy for use outside the data store, with a checksum.
@@ -344,11 +341,9 @@ impl Roster {
     }
 
     fn use_id(&mut self, id: NodeId) {
-        if PLACEMENT <= self.level {
-            let earlier = self.skipped_ids.iter().copied().filter(|it| *it != id);
-            let skipped = earlier.chain((self.next_id..id.0).map(NodeId));
-            self.skipped_ids = skipped.rev().take(SKIPPED_MAX).collect();
-        }
+        let earlier = self.skipped_ids.iter().copied().filter(|it| *it != id);
+        let skipped = earlier.chain((self.next_id..id.0).map(NodeId));
+        self.skipped_ids = skipped.rev().take(SKIPPED_MAX).collect();
         self.next_id = self.next_id.max(id.0.saturating_add(1));
     }
 
@@ -375,6 +370,7 @@ impl Roster {
 
     pub(crate) fn changed(&self, change: impl FnOnce(&mut Self)) -> Self {
         let mut next = Self { version: self.version + 1, ..self.clone() };
+        next.lift();
         change(&mut next);
         next
     }
@@ -435,7 +431,7 @@ impl Roster {
             }
             next.nodes.insert(id, node);
             next.use_id(id);
-            if let Some(zone) = zone.clone().filter(|_| PLACEMENT <= self.level) {
+            if let Some(zone) = zone.clone() {
                 next.placement.zones.insert(id, zone);
             }
         });
@@ -632,7 +628,7 @@ impl Roster {
 
     /// Notes that all regions have `level`. Returns `None` if there is nothing to note.
     pub fn share_level(&self, level: u32) -> Option<Self> {
-        let is_new = LOCAL < released(level) && level <= self.level && self.shared_level < level;
+        let is_new = level <= self.level && self.shared_level < level;
         is_new.then(|| self.changed(|next| next.shared_level = level))
     }
 
@@ -657,61 +653,13 @@ impl Roster {
     }
 }
 
-impl Codec for Roster {
-    const BYTES_MIN: usize = 5;
-
-    fn encode(&self, writer: &mut Writer) {
-        self.version.encode(writer);
-        self.level.encode(writer);
-        self.next_id.encode(writer);
-        self.nodes.encode(writer);
-        self.removed.encode(writer);
-        if PLACEMENT <= self.level {
-            self.shared_level.encode(writer);
-            self.placement.encode(writer);
-            self.skipped_ids.encode(writer);
-            AddedFlag(self.is_encrypted).encode(writer);
-            self.split.map(|it| (it.tree, it.count)).encode(writer);
-        }
-        if let Some(split) = self.split.filter(|_| SPLIT_CANCELLATIONS <= self.level) {
-            ((split.fixed, split.peak), split.round).encode(writer);
-        }
-    }
-
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (version, level) = (Codec::decode(reader)?, Codec::decode(reader)?);
-        let next_id = Codec::decode(reader)?;
-        let (nodes, removed) = (Codec::decode(reader)?, Codec::decode(reader)?);
-        let (shared_level, placement) =
-            if PLACEMENT <= level { Codec::decode(reader)? } else { (0, Placement::default()) };
-        let skipped_ids = if PLACEMENT <= level { Codec::decode(reader)? } else { BTreeSet::new() };
-        let is_encrypted = PLACEMENT <= level && AddedFlag::decode(reader)?.0;
-        let split: Option<_> = if PLACEMENT <= level { Codec::decode(reader)? } else { None };
-        let mut split = split.map(|(tree, count)| SplitDecision::fixed_at(tree, count));
-        if let Some(split) = split.as_mut().filter(|_| SPLIT_CANCELLATIONS <= level) {
-            ((split.fixed, split.peak), split.round) = Codec::decode(reader)?;
-        }
-        Ok(Self {
-            version,
-            level,
-            shared_level,
-            next_id,
-            skipped_ids,
-            nodes,
-            removed,
-            placement,
-            is_encrypted,
-            split,
-        })
-    }
-}
-
 fields!(RosterNode { directory, addresses, is_drained });
 fields!(Addresses { client, raft, link, http });
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::level::code;
 
     fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
         ids.iter().copied().map(NodeId).collect()
@@ -737,7 +685,7 @@ mod tests {
     }
 
     fn roster(nodes: &[u64]) -> Roster {
-        Roster::new(1, nodes.iter().copied().map(node))
+        Roster::new(OLDEST, nodes.iter().copied().map(node))
     }
 
     fn applicant(directory: &str, host: &str) -> Applicant {
@@ -773,7 +721,7 @@ mod tests {
     fn a_copy_round_trips_and_any_damage_is_detected() {
         let (directory, addresses) = ("directory".to_owned(), Addresses::default());
         let node = RosterNode { directory, addresses, is_drained: false };
-        let roster = Roster::new(1, [(NodeId(4), node)]);
+        let roster = Roster::new(OLDEST, [(NodeId(4), node)]);
         let bytes = roster.to_bytes();
         assert_eq!(Roster::from_bytes(bytes.clone()), Ok(roster));
         for at in 0..bytes.len() {
@@ -789,7 +737,7 @@ mod tests {
         let (complete, late) = (roster(&[1, 2, 3]), NodeId(3));
         let mut nodes = complete.nodes.clone();
         let directory = std::mem::take(&mut nodes.get_mut(&late).unwrap().directory);
-        let region = Roster::new(PLACEMENT, nodes);
+        let region = Roster::new(OLDEST, nodes);
         assert_eq!(region.founding_id(), complete.founding_id());
         assert_eq!(Roster::from_bytes(region.to_bytes()).as_ref(), Ok(&region));
         assert_eq!(region.record_start(&BTreeMap::new()), None);
@@ -838,7 +786,7 @@ mod tests {
             let node = Applicant { id: Some(NodeId(id)), ..applicant(directory, directory) };
             region.admit(&node, |_| true).map(|(_, next)| next.unwrap())
         };
-        let region = admit(&Roster { level: PLACEMENT, ..roster(&[1]) }, 4, "d").unwrap();
+        let region = admit(&roster(&[1]), 4, "d").unwrap();
         assert!(!region.has_removed(NodeId(2)));
 
         let mut region = admit(&region, 2, "b").unwrap();
@@ -925,15 +873,16 @@ mod tests {
     fn an_upgrade_is_finished_only_when_all_nodes_run_the_new_version() {
         let region = roster(&[1, 2, 3]);
         let finish = |levels: &[(u64, u32)]| {
-            let supported = levels.iter().map(|(node, level)| (NodeId(*node), *level)).collect();
+            let supported =
+                levels.iter().map(|(node, level)| (NodeId(*node), code(*level))).collect();
             region.finish_upgrade(&supported)
         };
-        assert_eq!(finish(&[(1, 1), (2, 1), (3, 1)]), Ok(None), "there is no new version");
-        assert_eq!(finish(&[(1, 1), (2, 1)]), Err(RosterError::Silent(ids(&[3]))));
-        assert_eq!(finish(&[(1, 2), (3, 2)]), Err(RosterError::Silent(ids(&[2]))));
-        assert_eq!(finish(&[(1, 2), (2, 2), (3, 1)]), Err(RosterError::Outdated(ids(&[3]))));
-        let next = finish(&[(1, 2), (2, 2), (3, 2)]).unwrap().unwrap();
-        assert!(next.follows(&region) && next.level == 2);
+        assert_eq!(finish(&[(1, 5), (2, 5), (3, 5)]), Ok(None), "there is no new version");
+        assert_eq!(finish(&[(1, 5), (2, 5)]), Err(RosterError::Silent(ids(&[3]))));
+        assert_eq!(finish(&[(1, 6), (3, 6)]), Err(RosterError::Silent(ids(&[2]))));
+        assert_eq!(finish(&[(1, 6), (2, 6), (3, 5)]), Err(RosterError::Outdated(ids(&[3]))));
+        let next = finish(&[(1, 6), (2, 6), (3, 6)]).unwrap().unwrap();
+        assert!(next.follows(&region) && next.level == code(6));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::{
     intent::Intent,
 };
 
-/// Needs [`crate::level::STAMPS`].
+/// Who has made a change, and when.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stamp {
     /// By the clock of the origin's leader. In a command, zero stands for the command's time.

@@ -19,7 +19,7 @@
 use std::{fs, io, path::Path, time::Duration};
 
 use anyhow::{Context, bail};
-use tombolo_core::{level, roster::REPLICAS_MIN};
+use tombolo_core::roster::REPLICAS_MIN;
 use tombolo_encryption::{SmallFile, SmallFiles};
 use tombolo_files::{Access, if_found, sync_dir};
 use tombolo_net::{CertifiedNode, ChannelConfig, Security, host_of, is_loopback};
@@ -45,8 +45,6 @@ const JOINED_FILE: &str = "joined";
 const NEW_REGION_FILE: &str = "new-region";
 /// An operator creates it, to let the node create a region once.
 const PERMIT_FILE: &str = "create-region";
-/// The newest release level of the version that created the directory. Versions of level 1 wrote none.
-pub(crate) const FIRST_LEVEL_FILE: &str = "first-level";
 const HEADER: &str =
     "# Which node of which cluster this directory belongs to. Written by `tombolo server`.\n";
 /// Time between two requests to join.
@@ -469,22 +467,6 @@ pub(crate) fn explain_growth(config: &Config) {
 pub(crate) fn confirm_region(data_dir: &Path) -> anyhow::Result<()> {
     fs::remove_file(data_dir.join(NEW_REGION_FILE))?;
     sync_dir(data_dir).context("cannot sync the data directory")
-}
-
-/// Records the release level of this version in a directory that has no Raft log yet.
-pub(crate) fn record_first_level(config: &Config) -> anyhow::Result<()> {
-    let dir = &config.data_dir;
-    if dir.join("raft").exists() || dir.join(FIRST_LEVEL_FILE).exists() {
-        return Ok(());
-    }
-    write_durably(dir, FIRST_LEVEL_FILE, format!("{}\n", level::of_region(config.level())))
-}
-
-/// The code of the release level with which the directory was created.
-pub(crate) fn first_level(data_dir: &Path) -> u32 {
-    let text = fs::read_to_string(data_dir.join(FIRST_LEVEL_FILE)).unwrap_or_default();
-    let first = text.trim().parse::<u16>().ok().filter(|first| *first > 0);
-    first.map_or(level::FIRST, |first| level::code(u32::from(first)))
 }
 
 /// Replaces a file atomically.

@@ -16,9 +16,7 @@ use tombolo_shard::{Headroom, Role, catalog::Topology};
 use tombolo_storage::{ShardStore, StorageError, Store};
 use tombolo_tasks::{Failure, Worker};
 
-use crate::{
-    assignment, config::Config, copies::CopyRetention, detach, plaintext, refusal::refuse,
-};
+use crate::{assignment, config::Config, copies::CopyRetention, detach, refusal::refuse};
 
 /// Time between two measurements of the free disk space.
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
@@ -46,10 +44,8 @@ impl Directory {
         let log = open_log(config, &dir.join("raft"), keyring)?;
         detach::claim(config, &log)?;
         let (id, is_new) = claim(config, &log)?;
-        plaintext::keep_permission(config)?;
         let (store, shards) = open_store(config, &dir.join("data"), keyring)?;
         store.claim(&id).context("the data store and the Raft log do not belong together")?;
-        plaintext::end_permission(config)?;
         // A full disk must not prevent the start.
         if fs::write(dir.join("data").join(RUNNING), "").is_ok() {
             sync_directory(&dir.join("data"))?;

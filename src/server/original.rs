@@ -11,6 +11,7 @@ use tombolo_core::NodeId;
 use tombolo_net::{ChannelConfig, Security};
 use tombolo_proto::internal::v1::{self as pb, node_service_client::NodeServiceClient};
 use tombolo_raftlog::RaftLog;
+use tonic::Status;
 
 use crate::{assignment::write_durably, config::Config, directory, refusal::refuse, roster_file};
 
@@ -80,8 +81,19 @@ pub(crate) async fn directory_at(
     node: NodeId,
     address: &str,
 ) -> Option<String> {
+    Some(probe(config, security, node, address).await.ok()?.directory)
+}
+
+/// Probes a node of this region, before this node has its own services.
+pub(crate) async fn probe(
+    config: &Config,
+    security: &Security,
+    node: NodeId,
+    address: &str,
+) -> Result<pb::ProbeResponse, Status> {
     let channel = ChannelConfig::default().open(address, &security.to_region(&config.region));
-    let mut client = NodeServiceClient::new(channel.ok()?);
+    let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
+    let mut client = NodeServiceClient::new(channel);
     let identity = Some(pb::Identity {
         cluster_id: config.cluster_id.clone(),
         region: config.region.clone(),
@@ -91,5 +103,6 @@ pub(crate) async fn directory_at(
         ..Default::default()
     });
     let probe = client.probe(pb::ProbeRequest { identity, ..Default::default() });
-    Some(tokio::time::timeout(TIMEOUT, probe).await.ok()?.ok()?.into_inner().directory)
+    let response = tokio::time::timeout(TIMEOUT, probe).await;
+    Ok(response.map_err(|_| Status::deadline_exceeded("no response"))??.into_inner())
 }

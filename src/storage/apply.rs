@@ -11,9 +11,9 @@
 //!   else be healed of its finding.
 
 mod erase;
-mod format5;
 mod index;
 mod log;
+mod migrate;
 mod run;
 mod seal;
 mod tally;

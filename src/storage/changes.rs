@@ -4,8 +4,8 @@ mod stored;
 
 use bytes::Bytes;
 use tombolo_core::{
-    Actor, Change, Content, Dot, HybridTime, NamespaceId, VersionVector, erasure::Erased, format5,
-    record::Delta,
+    Actor, Change, Content, Dot, HybridTime, NamespaceId, VersionVector, erasure::Erased,
+    migrate::format5, record::Delta,
 };
 
 use self::stored::HEADER_BYTES;

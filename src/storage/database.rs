@@ -6,10 +6,7 @@ use std::{
     io,
     ops::Deref,
     path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicU32, AtomicU64},
-    },
+    sync::{Arc, atomic::AtomicU64},
     time::Instant,
 };
 
@@ -33,7 +30,7 @@ pub(crate) struct Database {
     in_memory_options: ReadOptions,
     pub(crate) pace: Arc<Pace>,
     /// The format version of the store.
-    pub(crate) format: AtomicU32,
+    pub(crate) format: u32,
     /// The number of keys that shards have written or deleted.
     pub(crate) written_keys: AtomicU64,
     /// Empty in a read-only store. Never locked during I/O.
@@ -71,7 +68,7 @@ impl Database {
             blocking_options: ReadOptions::default(),
             in_memory_options,
             pace: Arc::default(),
-            format: AtomicU32::new(format),
+            format,
             written_keys: AtomicU64::default(),
             inventory: Mutex::default(),
             marking: Mutex::default(),

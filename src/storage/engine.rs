@@ -8,7 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, fs,
     path::{Path, PathBuf},
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{Arc, Weak},
 };
 
 use parking_lot::{Mutex, RwLock};
@@ -28,8 +28,8 @@ use crate::{
     StorageError, StoreConfig, blobs, copy, damage,
     database::{Database, names_in},
     files::Files,
-    format,
     layout::{self, Keys, Meta, STORE_OWNER_KEY},
+    migrate,
     pace::Pace,
     pairs::Buffers,
     pause::CompactionPause,
@@ -150,7 +150,7 @@ impl Engine {
         files.check_manifest(dir)?;
         let db = DB::open_for_read_only(&options, dir, false);
         let db = db.map_err(|error| StorageError::engine(None, &error))?;
-        if format::is_format_5(&db, dir) {
+        if migrate::is_format_5(&db, dir) {
             let location = dir.display().to_string();
             let detail = "it has format 5, from which nothing can be salvaged".to_owned();
             return Err(StorageError::Corrupt { shard: None, location, detail });
@@ -188,7 +188,7 @@ pub fn disk_free_bytes(dir: &Path) -> Result<u64, StorageError> {
 
 impl Store {
     /// Opens the store in `dir`. Creates it if there is none, or if the existing one was found to
-    /// be damaged (`damage.rs`). Upgrades a store of format 5 (`format.rs`).
+    /// be damaged (`damage.rs`). Upgrades the store of an earlier release (`migrate.rs`).
     ///
     /// # Errors
     /// [`StorageError::Locked`] if it is open elsewhere, [`StorageError::NewerFormat`] if a newer
@@ -219,12 +219,13 @@ impl Store {
             let found = names_in(&db_dir)?;
             files.check_manifest(&db_dir)?;
             let db = DB::open(&options, &db_dir).map_err(|error| open_error(dir, &error))?;
-            format::upgrade(&db, dir)?;
+            migrate::upgrade(&db, dir)?;
             let version = check_format(&db, dir)?;
             blobs::check_files(&db, files.header_bytes())?;
             blobs::clean_leftovers(&db, found)?;
-            if format::PACKED <= version {
-                format::allow_blobs(&db);
+            // The store also works without them, for example on a full disk.
+            if let Err(error) = blobs::enable(&db) {
+                tracing::warn!(%error, "large values may be stored in table files until the next start");
             }
             Ok::<_, StorageError>(Database::new(db, files.clone(), version))
         };
@@ -251,7 +252,7 @@ impl Store {
 
     /// Returns the version of the store's format.
     pub fn format_version(&self) -> u32 {
-        self.engine.db.format.load(Ordering::Acquire)
+        self.engine.db.format
     }
 
     /// Watches for the first damage that this process finds. The store must then be closed and

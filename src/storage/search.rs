@@ -65,8 +65,6 @@ pub struct Search<T> {
     then: Option<Range<Vec<u8>>>,
     judge: Judge<T>,
     records: Option<(NamespaceId, RecordKey<T>)>,
-    /// A range with as many pairs, which is faster to read.
-    index: Option<Range<Vec<u8>>>,
 }
 
 impl<T> Search<T> {
@@ -76,7 +74,7 @@ impl<T> Search<T> {
         judge: impl FnMut(&Shard, &[u8], &[u8]) -> Result<Verdict<T>, StorageError> + Send + 'static,
     ) -> Self {
         let (store, remaining, judge) = (store.clone(), Some(range), Box::new(judge));
-        Self { store, remaining, then: None, judge, records: None, index: None }
+        Self { store, remaining, then: None, judge, records: None }
     }
 
     /// Continues the search in a second range.
@@ -104,7 +102,7 @@ impl<T> Search<T> {
     /// Makes the search cheaper, for a caller that only counts the items.
     #[must_use]
     pub fn for_counting(self) -> Self {
-        Self { remaining: self.index.or(self.remaining), records: None, index: None, ..self }
+        Self { records: None, ..self }
     }
 
     pub fn is_done(&self) -> bool {
@@ -215,16 +213,6 @@ impl ShardStore {
             Ok(Verdict::Remove(Bytes::copy_from_slice(shard.user_key(key)?)))
         })
     }
-
-    /// Finds the keys of all records with a value.
-    pub fn search_records(&self, namespace: NamespaceId) -> Search<Bytes> {
-        let range = self.namespace_range(Kind::Record, namespace);
-        let mut search = Search::new(self, range, |shard, key, _| {
-            Ok(Verdict::Remove(Bytes::copy_from_slice(shard.user_key(key)?)))
-        });
-        search.index = Some(self.namespace_range(Kind::Hash, namespace));
-        search
-    }
 }
 
 #[cfg(test)]
@@ -309,6 +297,5 @@ mod tests {
         assert_eq!(sizes(search().steps(99, 2500)), [3, 1]);
         assert_eq!(sizes(search().steps(99, 0)), [1; 4]);
         assert_eq!(sizes(search().for_counting().steps(99, 2500)), [4]);
-        assert_eq!(shard.search_records(LWW).for_counting().steps(99, 2500).concat().len(), 5);
     }
 }

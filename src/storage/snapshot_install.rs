@@ -20,14 +20,13 @@ use std::{
 
 use bytes::Bytes;
 use rocksdb::{IngestExternalFileOptions, WriteBatch};
-use tombolo_core::{ShardId, level, roster::Roster, split::SHARD_IDS_MAX};
+use tombolo_core::{ShardId, split::SHARD_IDS_MAX};
 use tombolo_encrypted_env::TableWriter;
 
 use crate::{
     Finding, Position, ShardStore, SnapshotTotals, StorageError, Store,
     engine::{Engine, table_options},
     files::Files,
-    format,
     layout::{self, Kind, Meta, PREFIX_BYTES},
     seal::StoredSeal,
     shard::{decode_applied, decode_membership, decode_meta},
@@ -77,37 +76,6 @@ struct Claim {
 impl Claim {
     fn files(&self) -> &Files {
         &self.engine.db.files
-    }
-
-    /// Keeps the metadata that the installation needs, and gives the store the format for it.
-    fn note_meta(
-        &self,
-        meta: Meta,
-        value: Bytes,
-        progress: &mut Progress,
-    ) -> Result<(), StorageError> {
-        let db = &self.engine.db;
-        match meta {
-            Meta::Applied => {
-                if decode_applied(self.shard, &value)?.1.is_some() {
-                    format::allow_level(db, level::HEALING)?;
-                }
-                progress.applied = Some(value);
-            }
-            Meta::Integrity(_) | Meta::Commits => format::allow_level(db, level::HEALING)?,
-            Meta::Membership => progress.membership = Some(value),
-            Meta::Packed => format::allow_packing(db)?,
-            Meta::Roster => {
-                format::allow_level(db, decode_meta::<Roster>(self.shard, "roster", value)?.level)?
-            }
-            Meta::Position => format::allow_level(db, level::SPLITS)?,
-            Meta::Seal => {
-                format::allow_level(db, level::SPLITS)?;
-                progress.seal = Some(value);
-            }
-            _ => {}
-        }
-        Ok(())
     }
 }
 
@@ -288,7 +256,14 @@ impl SnapshotInstall {
             if layout::is_kind(&full, Kind::Meta)
                 && let Some(meta) = Meta::from_rest(&full[PREFIX_BYTES..])
             {
-                self.claim.note_meta(meta, Bytes::copy_from_slice(value), &mut self.current)?;
+                // The installation needs these.
+                let kept = match meta {
+                    Meta::Applied => &mut self.current.applied,
+                    Meta::Membership => &mut self.current.membership,
+                    Meta::Seal => &mut self.current.seal,
+                    _ => continue,
+                };
+                *kept = Some(Bytes::copy_from_slice(value));
             }
         }
         if let Some((last, _)) = pairs.last() {

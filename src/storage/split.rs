@@ -32,7 +32,7 @@ use std::{
 
 use bytes::Bytes;
 use rocksdb::properties;
-use tombolo_core::{NamespaceId, Rule, ShardId, level, split::ShardTree};
+use tombolo_core::{NamespaceId, Rule, ShardId, split::ShardTree};
 
 pub(crate) use self::{
     children::Inherited, mirror::Mirror, named_rules::NamedRules, tables::clean_leftovers,
@@ -43,7 +43,6 @@ use crate::{
     compaction::check_step_space,
     copy_throttle::CopyThrottle,
     engine::Engine,
-    format,
     layout::{self, Keys, Kind, Meta},
 };
 
@@ -268,7 +267,6 @@ impl ShardStore {
         let doubled = if self.sealed().is_some() { 0 } else { engine.doubled_bytes(shard.id) };
         let (router, has_room) =
             (Router::new(tree, shard.id, rules)?, self.check_room(total_bytes + doubled));
-        format::allow_level(&engine.db, level::SPLITS)?;
         let (open, stored) = (engine.shards.lock(), self.store().stored_shards());
         let is_free = |id: &ShardId| {
             !stored.contains(id) && open.get(id).is_none_or(|it| it.strong_count() == 0)

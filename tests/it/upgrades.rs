@@ -1,4 +1,4 @@
-//! Upgrades of a running region: from release level 1 to 6, and to the next version, which is this one
+//! Upgrades of a running region: from release level 5 to 6, and to the next version, which is this one
 //! with `rehearse_upgrade`. Only in a cluster with the id for tests can the latter be finished.
 //!
 //! Not here: the data of earlier releases (`tests/releases`).
@@ -11,12 +11,11 @@ use tombolo_client::{
     Client, WatchEvent, WatchStream,
     proto::{GetClusterRequest, cluster_service_client::ClusterServiceClient},
 };
-use tombolo_core::level::{FIRST, TEST_CLUSTER_ID};
+use tombolo_core::level::{OLDEST, TEST_CLUSTER_ID};
 use tombolo_proto::internal::v1::{JoinRequest, node_service_client::NodeServiceClient};
 use tombolo_testing::{
-    Cluster, TIMEOUT, TestNode, Writing, assert_reason, at_level_1, channel, copy_dir,
-    free_address, in_time, metric, sized, small_log, values, wait_for_keys, wait_until,
-    wait_until_trimmed,
+    Cluster, TIMEOUT, TestNode, Writing, assert_reason, at_level, channel, copy_dir, free_address,
+    in_time, metric, sized, small_log, values, wait_for_keys, wait_until, wait_until_trimmed,
 };
 
 const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
@@ -37,21 +36,6 @@ async fn restart(cluster: &mut Cluster, node: usize, is_next_version: bool) {
 async fn levels(cluster: &Cluster, region: &str) -> Vec<u32> {
     let regions = cluster.client(region).await.admin().list_regions().await.expect("regions");
     regions.regions.iter().map(|region| region.level).collect()
-}
-
-async fn store_format(node: &TestNode) -> f64 {
-    metric(node, "tombolo_store_format").await
-}
-
-/// Writes until the stores of these nodes have the newest format.
-async fn write_until_packed(client: &Client, nodes: &[TestNode]) {
-    for node in nodes {
-        wait_until("the store has format 10", async || {
-            client.namespace("default").put("packed", "v").await.expect("written");
-            store_format(node).await == 11.0
-        })
-        .await;
-    }
 }
 
 async fn next_event(stream: &mut WatchStream) -> WatchEvent {
@@ -78,22 +62,21 @@ async fn keys_until(stream: &mut WatchStream, last: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_from_level_1() {
+async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_from_level_5() {
     // The region us is as the previous release would have created it, and eu is new.
     let prepare = async |nodes: &mut [TestNode]| {
         for TestNode { config, .. } in &mut nodes[..3] {
             config.raft_log.retain_bytes = 1 << 16;
             config.storage.flush_log_bytes = 1 << 16;
             config.raft.balance = false;
-            at_level_1(config);
+            at_level(config, 5);
         }
     };
     let mut cluster = Cluster::start_prepared(&[("us", 3), ("eu", 1)], 1, prepare).await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     let keys = us.namespace("default");
-    write_until_packed(&eu, &cluster.nodes[3..]).await;
-    wait_until("us has its list of nodes", async || level_of(&cluster.nodes[0]).await == 1).await;
-    wait_until("us knows both levels", async || levels(&cluster, "us").await == [1, 6]).await;
+    wait_until("us has its list of nodes", async || level_of(&cluster.nodes[0]).await == 5).await;
+    wait_until("us knows both levels", async || levels(&cluster, "us").await == [5, 6]).await;
 
     let mut watcher = keys.watch().prefix("watched-").snapshot().stream();
     in_time("the snapshot is complete", async {
@@ -105,9 +88,6 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_from_level_
     let position = watcher.token().clone();
     let (early, late) = (us.next_request_id(), us.next_request_id());
     let before = keys.put("watched-1", "v").request_id(early).ack_regions(1).await.unwrap();
-    for node in &cluster.nodes[..3] {
-        assert_eq!(store_format(node).await, 7.0);
-    }
 
     // So that eu pulls changes of both levels afterwards.
     eu.admin().pause_link("us").await.unwrap();
@@ -117,13 +97,12 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_from_level_
         .await;
     let last_log = cluster.nodes[2].running().consensus().groups()[0].metrics().last_log;
     cluster.nodes[2].stop().await;
-    write_until_packed(&us, &cluster.nodes[..2]).await;
     let after = keys.put("watched-3", "v").request_id(late).await.unwrap();
     eu.admin().resume_link("us").await.unwrap();
 
     let raft = format!("http://{}", cluster.nodes[0].config.listen.raft);
     let mut service = NodeServiceClient::connect(raft).await.unwrap();
-    let of_old_version = JoinRequest { level: FIRST, ..Default::default() };
+    let of_old_version = JoinRequest { level: OLDEST, ..Default::default() };
     let refused = service.join(of_old_version).await.unwrap_err();
     assert!(refused.message().contains("an upgrade to release level 6"), "{refused}");
 
@@ -144,7 +123,6 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_from_level_
         us.admin().cluster().await.is_ok_and(|it| it.leaders[0].leader_node_id == 3)
     })
     .await;
-    assert_eq!(store_format(&cluster.nodes[2]).await, 11.0);
 
     keys.put("watched-4", "v").ack_regions(1).await.unwrap();
     for client in [&us, &eu] {
@@ -159,7 +137,7 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_from_level_
     }
     wait_until("the regions have the same data and level", async || {
         let data = values(&us, "default").await;
-        data.len() == 7
+        data.len() == 6
             && data == values(&eu, "default").await
             && levels(&cluster, "eu").await == [6, 6]
     })
@@ -259,9 +237,9 @@ async fn a_rehearsal_never_raises_a_real_region() {
 
 /// `tests/rehearsed/make` describes the directory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_that_an_earlier_version_raised_by_a_rehearsal_has_level_1() {
+async fn a_region_that_an_earlier_version_raised_by_a_rehearsal_is_lifted_to_level_5() {
     let stored = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/rehearsed/data");
-    for (rehearses, finished) in [(false, 6), (true, 1)] {
+    for (rehearses, finished) in [(false, 6), (true, 5)] {
         let copy = async |nodes: &mut [TestNode]| {
             nodes[0].config.raft_log.segment_bytes = 1 << 20;
             nodes[0].config.rehearse_upgrade = rehearses;
@@ -271,9 +249,8 @@ async fn a_region_that_an_earlier_version_raised_by_a_rehearsal_has_level_1() {
         let client = cluster.client("us").await;
         client.namespace("default").put("new", "v").await.unwrap();
         assert_eq!(values(&client, "default").await.len(), 3);
-        assert_eq!(client.admin().cluster().await.unwrap().level, 1);
-        assert_eq!(levels(&cluster, "us").await, [1]);
-        assert_eq!(store_format(&cluster.nodes[0]).await, 7.0);
+        wait_until("the roster is lifted", async || level_of(&cluster.nodes[0]).await == 5).await;
+        assert_eq!(levels(&cluster, "us").await, [5]);
         client.admin().finish_upgrade().await.unwrap();
         assert_eq!(client.admin().cluster().await.unwrap().level, finished);
         cluster.stop().await;

@@ -5,6 +5,7 @@
 mod level_3;
 mod level_4;
 mod level_5;
+mod lift;
 mod policies;
 mod release;
 mod replay;
@@ -15,7 +16,7 @@ use std::{fs, time::Duration};
 use serde_json::Value;
 use tokio::time::Instant;
 use tombolo::config::{Config, ConfigError, LoadedConfig, Origin};
-use tombolo_core::{ShardId, level};
+use tombolo_core::ShardId;
 use tombolo_storage::NEWEST_FORMAT_VERSION;
 use tombolo_testing::{
     TIMEOUT, connect, is_full_size, metric_at, tombolo, wait_for_voters, wait_until,
@@ -175,27 +176,21 @@ async fn store_format(release: &Release, node: &str) -> f64 {
     metric_at(&http, "tombolo_store_format").await
 }
 
-/// Finishes the upgrade in us and eu, and kills all nodes of us right afterwards. ap keeps its level.
+/// Finishes the upgrade in all regions, and kills all nodes of us in between.
 async fn finish_upgrade(release: &mut Release) {
     const US: [&str; 3] = ["us-1", "us-2", "us-3"];
-    // Format 5 becomes 8 at the start.
-    let format = if release.listed.format == 5 { 8.0 } else { f64::from(release.listed.format) };
-    for node in ["us-2", "us-3", "eu-1"] {
-        assert_eq!(store_format(release, node).await, format, "{node}");
+    for node in US.into_iter().chain(["eu-1", "ap-1"]) {
+        release.wait_for_line(node, "node started").await;
+        assert_eq!(store_format(release, node).await, f64::from(NEWEST_FORMAT_VERSION), "{node}");
     }
-    if release.listed.level >= 2 {
-        let status = release.output(&release.endpoint("eu"), &["ctl", "upgrade", "status"]).await;
-        assert_eq!(status[0]["level"], release.listed.level);
-        let is_newest = level::code(release.listed.level) == level::NEWEST;
-        assert_eq!(status[0]["state"], if is_newest { "finished" } else { "canFinish" });
-    }
-    for region in ["eu", "us"] {
-        let endpoint = release.endpoint(region);
-        wait_until(&format!("{region} has finished the upgrade"), async || {
-            release.run_at(&endpoint, &["ctl", "upgrade", "finish"]).await.is_success()
-        })
-        .await;
-    }
+    let status = release.output(&release.endpoint("eu"), &["ctl", "upgrade", "status"]).await;
+    // A region without a roster begins at the newest level.
+    let (level, state) =
+        if release.listed.name == FIRST { (6, "finished") } else { (5, "canFinish") };
+    assert_eq!(status[0]["level"], level);
+    assert_eq!(status[0]["state"], state);
+    finish_in(release, "eu").await;
+    finish_in(release, "us").await;
     release.succeeds("us", &["put", "before-kill", "value"]).await;
     for node in US {
         release.kill(node).await;
@@ -208,25 +203,27 @@ async fn finish_upgrade(release: &mut Release) {
     }
     release.wait_until_serving("us").await;
     release.succeeds("us", &["get", "before-kill"]).await;
-    for node in US.into_iter().chain(["eu-1"]) {
-        wait_until(&format!("{node} has the newest format"), async || {
-            release.succeeds("us", &["put", "after-kill", "value"]).await;
-            store_format(release, node).await == f64::from(NEWEST_FORMAT_VERSION)
-        })
-        .await;
-    }
     repeat_request(release).await;
-    assert_eq!(store_format(release, "ap-1").await, format, "ap-1");
+    finish_in(release, "ap").await;
+}
+
+async fn finish_in(release: &Release, region: &str) {
+    let endpoint = release.endpoint(region);
+    wait_until(&format!("{region} has finished the upgrade"), async || {
+        release.run_at(&endpoint, &["ctl", "upgrade", "finish"]).await.is_success()
+    })
+    .await;
 }
 
 async fn answers_as_before_and_works(name: &str) {
     let mut release = Release::unpack(name);
-    // Without us-1, the last writes of us are only in the Raft log of us-2.
-    for node in ["us-2", "us-3", "eu-1", "ap-1"] {
-        release.start(node, &[]);
-    }
-    for region in REGIONS {
+    // One region at a time. Without us-1, the last writes of us are only in the Raft log of us-2.
+    for (region, nodes) in REGIONS.into_iter().zip([&["us-2", "us-3"][..], &["eu-1"], &["ap-1"]]) {
+        for node in nodes {
+            release.start(node, &[]);
+        }
         release.wait_until_serving(region).await;
+        lift::wait_until_lifted(&release, nodes[0]).await;
     }
     release.answers_as_before().await;
 
@@ -301,9 +298,6 @@ fn load(release: &Release, node: &str, sets: &[&str]) -> Result<LoadedConfig, Co
     Config::load(Some(&release.path(&format!("{node}.toml"))), std::iter::empty(), &sets, &[])
 }
 
-/// A port on all interfaces that nobody knows.
-const EXPOSED: &str = "listen.http=0.0.0.0:0";
-
 #[tokio::test]
 async fn a_kill_during_the_upgrade_is_harmless() {
     const KILLS: u32 = 8;
@@ -328,7 +322,6 @@ async fn a_kill_during_the_upgrade_is_harmless() {
     for kill in 0..KILLS {
         release.reset();
         start(&mut release, duration * kill / (KILLS - 2)).await;
-        assert!(load(&release, "us-1", &[EXPOSED]).is_ok(), "kill {kill} has ended the permission");
         assert!(contents(&release) == expected, "kill {kill} has changed the data");
     }
 }
@@ -347,39 +340,24 @@ async fn a_configuration_without_shards_takes_their_number_from_the_data() {
     }
 }
 
-#[tokio::test]
-async fn only_the_first_release_may_listen_without_tls_and_only_until_it_has_used_tls() {
-    let is_refused = |release: &Release| {
-        assert!(load(release, "eu-1", &[EXPOSED, "insecure=true"]).is_ok());
-        load(release, "eu-1", &[EXPOSED]).is_err_and(|it| it.to_string().contains("without TLS"))
-    };
-    assert!(is_refused(&Release::unpack(SECOND)));
-
-    let mut release = Release::unpack(FIRST);
-    // Before and after the upgrade.
-    for _ in 0..2 {
-        assert!(!is_refused(&release));
-        release.start("eu-1", &["--set", EXPOSED]);
-        release.wait_for_line("eu-1", "node started").await;
-        assert!(release.log("eu-1").contains("INSECURE: other machines can connect without TLS"));
-        release.kill("eu-1").await;
-    }
-
-    release.start_eu_with_tls(&[]).await;
-    assert!(!release.log("eu-1").contains("INSECURE"));
-    release.kill("eu-1").await;
-    assert!(is_refused(&release));
+#[test]
+fn a_directory_of_the_first_release_does_not_listen_publicly_without_tls() {
+    const EXPOSED: &str = "listen.http=0.0.0.0:0";
+    let release = Release::unpack(FIRST);
+    assert!(load(&release, "eu-1", &[EXPOSED, "insecure=true"]).is_ok());
+    let refused = load(&release, "eu-1", &[EXPOSED]);
+    assert!(refused.is_err_and(|error| error.to_string().contains("without TLS")));
 }
 
-#[tokio::test]
-async fn a_region_of_the_first_release_may_have_the_name_that_certificates_reserve() {
-    for (name, is_valid) in [(FIRST, true), (SECOND, false)] {
-        let release = Release::unpack(name);
-        let file = release.path("eu-1.toml");
-        let text = fs::read_to_string(&file).unwrap();
-        fs::write(file, text.replace("name = \"us\"", "name = \"user\"")).unwrap();
-        assert_eq!(load(&release, "eu-1", &[]).is_ok(), is_valid, "{name}");
-    }
+#[test]
+fn a_region_of_the_first_release_may_have_the_name_that_certificates_reserve() {
+    let release = Release::unpack(FIRST);
+    let file = release.path("eu-1.toml");
+    let text = fs::read_to_string(&file).unwrap();
+    fs::write(file, text.replace("name = \"us\"", "name = \"user\"")).unwrap();
+    assert!(load(&release, "eu-1", &[]).is_ok());
+    fs::remove_dir_all(release.path("eu-1")).unwrap();
+    assert!(load(&release, "eu-1", &[]).is_err());
 }
 
 #[tokio::test]

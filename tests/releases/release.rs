@@ -14,7 +14,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::time::Instant;
 use tombolo_testing::{
-    Invocation, Process, SMALL_FILES, TIMEOUT, port_after, server_ports, tombolo, wait_until,
+    Invocation, Outcome, Process, SMALL_FILES, TIMEOUT, port_after, server_ports, tombolo,
+    wait_until,
 };
 
 /// The history that an archive has.
@@ -250,6 +251,11 @@ impl Release {
 
     pub(super) async fn kill(&mut self, node: &str) {
         let _ = self.servers.remove(node).unwrap().end_with(Signal::KILL).await;
+    }
+
+    /// Waits until a node has ended by itself.
+    pub(super) async fn end(&mut self, node: &str) -> Outcome {
+        self.servers.remove(node).unwrap().end().await
     }
 
     pub(super) fn log(&self, node: &str) -> String {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::Path};
 
 use bytes::Bytes;
-use tombolo_core::{Actor, NamespaceId, RegionId, ShardId, codec::Reader, format5};
+use tombolo_core::{Actor, NamespaceId, RegionId, ShardId, codec::Reader, migrate::format5};
 use tombolo_raftlog::{EntryKind, Group, RaftLog};
 use tombolo_storage::{
     ApplyEntry, ApplyPayload, Position, ShardStore, Store, StoreConfig, read_chunk,

@@ -26,6 +26,10 @@ pub(super) async fn its_cluster_answers_during_a_split(name: &str) {
     release.answers_as_before().await;
     if release.listed.has_level_4() {
         level_4::the_interrupted_commit_takes_effect_once(&release).await;
+    } else {
+        release
+            .refuses("us", &["ctl", "shards", "split", "--cancel"], "below release level 4")
+            .await;
     }
     if release.listed.has_level_5() {
         level_5::the_interrupted_erasure_finishes(&release).await;

@@ -1,4 +1,4 @@
-//! A cluster of release 0.3 grows beyond the shards that it was created with.
+//! A cluster of release 0.6 grows beyond the shards that it was created with.
 
 use std::{cell::Cell, fmt::Write as _, net::SocketAddr, path::Path, time::Duration};
 
@@ -11,7 +11,7 @@ use tombolo_testing::{
     wait_until, wait_until_equal, wait_within,
 };
 
-use super::registers::{Caller, Registers};
+use super::registers::Registers;
 
 const REGIONS: [&str; 2] = ["us", "eu"];
 /// For all splits, and for all moves.
@@ -56,8 +56,8 @@ impl Servers {
 
     fn spawn(&self, binary: &Path, line: &str) -> Process {
         // Replicas must also move on a developer's crowded disk.
-        let limit = (binary == program()).then_some("--set=placement.max_disk_percent=100");
-        let server = Invocation::of(binary).arg("server").words(line).args(SMALL_FILES).args(limit);
+        let limit = "--set=placement.max_disk_percent=100";
+        let server = Invocation::of(binary).arg("server").words(line).args(SMALL_FILES).arg(limit);
         server.arg(format!("--set=cluster_key={KEY}")).dir(&self.dir).spawn()
     }
 
@@ -105,9 +105,9 @@ impl Servers {
 }
 
 #[tokio::test]
-#[ignore = "needs the program of release 0.3 in TOMBOLO_0_3, which scripts/upgrade-test builds"]
-async fn two_regions_of_release_0_3_are_upgraded_split_and_grown_under_load() {
-    let old = Path::new(&std::env::var_os("TOMBOLO_0_3").unwrap()).canonicalize().unwrap();
+#[ignore = "needs the program of release 0.6 in TOMBOLO_0_6, which scripts/upgrade-test builds"]
+async fn two_regions_of_release_0_6_are_upgraded_split_and_grown_under_load() {
+    let old = Path::new(&std::env::var_os("TOMBOLO_0_6").unwrap()).canonicalize().unwrap();
     let mut servers = Servers::start(&old);
     let endpoints = servers.founders.map(|nodes| nodes.map(|it| it.to_string()).to_vec());
     let clients = join_all(endpoints.map(connect)).await;
@@ -116,8 +116,7 @@ async fn two_regions_of_release_0_3_are_upgraded_split_and_grown_under_load() {
     // Only one region writes each.
     let registers = REGIONS.map(Registers::new);
     let callers = registers.iter().zip(&clients).cycle().take(6);
-    let load = callers
-        .map(|(it, client)| it.exercise(Caller::Library(client.namespace("default")), &is_done));
+    let load = callers.map(|(it, client)| it.exercise(client.namespace("default"), &is_done));
     let operator = async {
         servers.upgrade().await;
         servers.ctl_until_success(0, "shards split 24 --yes").await;

@@ -32,13 +32,9 @@ pub fn with_cluster_key(config: &mut Config) {
     config.cluster_key = Some("a secret of the whole cluster".into());
 }
 
-/// Makes a new node like one that a release of level 1 has created.
-pub fn at_level_1(config: &Config) {
-    at_level(config, 1);
-}
-
-/// Makes a new node like one that a release of this level has created.
+/// Makes a new node like one that release 0.6 has created, so that its region begins at level 5.
 pub fn at_level(config: &Config, level: u32) {
+    assert_eq!(level, 5, "only the archives in tests/releases have lower levels");
     std::fs::create_dir_all(&config.data_dir).expect("created");
     std::fs::write(config.data_dir.join("first-level"), level.to_string()).expect("written");
 }

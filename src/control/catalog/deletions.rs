@@ -6,7 +6,6 @@ use tombolo_core::{
     Content,
     catalog::{Deletion, PolicyEntry},
     command::Operation,
-    level,
 };
 
 use super::{CatalogWriter, put};
@@ -18,15 +17,10 @@ const REMOVALS_MAX: usize = 4;
 
 impl CatalogWriter {
     /// The writes that ask for the proofs of a namespace's deletion, and remove the oldest complete ones.
-    /// Other regions need no release level: until they understand it, the status waits for them.
     pub(super) fn request_proofs(&self, name: &str) -> Vec<Operation> {
         let topology = self.shards.topology();
         let id = self.shards.catalog().current().named(name).map(|namespace| namespace.id);
-        let Some(namespace) =
-            id.filter(|_| level::DELETION_PROOFS <= topology.levels.of(topology.region))
-        else {
-            return Vec::new();
-        };
+        let Some(namespace) = id else { return Vec::new() };
         let view = topology.policies.current();
         let mut proven: Vec<_> =
             view.deleted.values().filter(|it| it.is_proven(topology)).collect();

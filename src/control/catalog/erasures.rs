@@ -51,10 +51,7 @@ impl CatalogWriter {
     /// Records today's erasure of expired values for each namespace with a `max_ttl` whose first holder this region is.
     pub(crate) async fn record_daily_erasures(&self, timeout: Duration) -> Result<(), ShardError> {
         let (topology, catalog) = (self.shards.topology(), self.shards.catalog_shard());
-        if !catalog.is_leader()
-            || catalog.own_member().state != MemberState::Active
-            || topology.written_level() < level::KEY_ERASURES
-        {
+        if !catalog.is_leader() || catalog.own_member().state != MemberState::Active {
             return Ok(());
         }
         let (view, now) = (topology.policies.current(), self.shards.clock().now());

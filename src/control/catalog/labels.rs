@@ -31,11 +31,9 @@ impl CatalogWriter {
             let text = format!("label `{label}` is both set and removed");
             return Err(DecisionError::Invalid(text).into());
         }
-        self.await_levels(deadline).await;
         let _serialized = self.changes.lock().await;
         for _ in 0..ATTEMPTS {
             let basis = self.read_home_basis(deadline).await?;
-            self.check_policy_level()?;
             let region = basis.regions.iter().find(|region| region.name == name);
             let region = region.ok_or_else(|| DecisionError::NoRegion(name.to_owned()))?.id;
             let present = basis.view.labels.get(&region).cloned().unwrap_or_default();

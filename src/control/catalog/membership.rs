@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::{Member, MemberState, Members, RegionId, catalog::Region};
 use tombolo_shard::{Shard, ShardError, is_first};
 
-use super::{CatalogWriter, format5::authenticate_decisions};
+use super::{CatalogWriter, migrate::authenticate_decisions};
 
 /// Time until failed proposals are retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -7,7 +7,6 @@ use tokio::time::Instant;
 use tombolo_core::{
     Actor, Member, MemberState, NamespaceId,
     catalog::Region,
-    level,
     members::{Decision, following, random_incarnation},
 };
 use tombolo_shard::{Consistency, ShardError};
@@ -49,10 +48,6 @@ impl CatalogWriter {
         deadline: Instant,
     ) -> Result<(), ShardError> {
         let topology = self.shards.topology();
-        // Earlier releases would adopt the entry even with empty data directories, and refuse a backup.
-        if topology.written_level() < level::REGRESSIONS {
-            return Ok(());
-        }
         let _serialized = self.changes.lock().await;
         self.shards.reload_catalog()?;
         let present = topology.region(peer.id).filter(|it| it.member() == peer.member());
@@ -162,10 +157,6 @@ impl CatalogWriter {
         let regions =
             self.recorded_regions(Member { incarnation: ended, state: MemberState::Regressed });
         topology.cluster(&regions).decide(&topology.region_name, &Decision::Recover)?;
-        // Earlier levels make the numbers of locks from incarnations.
-        if self.shards.roster().level < level::LOCK_COUNTERS {
-            return Ok(following(ended));
-        }
         // A fenced region may return with data of the present history.
         let begins_history =
             regions.iter().all(|region| region.member().state != MemberState::Fenced);

@@ -9,7 +9,6 @@ use tombolo_core::{
     NamespaceId, RegionId,
     catalog::{Candidate, Duty, Succession, Tenure},
     command::{Check, Condition, Operation},
-    level::CATALOG_MOVES,
     members::DecisionError,
     reports::Report,
 };
@@ -33,9 +32,7 @@ impl CatalogWriter {
                 members.recorded(it).is_some() || topology.decided().recorded(it).is_some()
             });
         }
-        let (succession, needs_ends) =
-            (topology.succession(), CATALOG_MOVES <= topology.written_level());
-        Candidate { succession, local: shard.actor(), others, members, needs_ends }
+        Candidate { succession: topology.succession(), local: shard.actor(), others, members }
     }
 
     /// Checks that this region may change namespaces, policies and labels, and add regions. A commit also

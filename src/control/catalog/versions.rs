@@ -14,7 +14,6 @@ use tombolo_core::{
     MemberState, NamespaceId, RegionId,
     catalog::{Namespace, PolicyEntry, Region, Succession},
     command::{Check, Condition, Operation, WriteOutcome},
-    level::POLICIES,
     policy::{Author, Consent, NamespacePolicy, Planner, PolicyError, Progress, Stage, Wanted},
     split::{ShardMap, ShardTree},
 };
@@ -144,45 +143,6 @@ fn guard_key(region: RegionId) -> Bytes {
 }
 
 impl CatalogWriter {
-    /// Checks that all nodes of this region understand policies.
-    ///
-    /// # Errors
-    /// [`CatalogError::UpgradeNeeded`].
-    pub fn check_own_policy_level(&self) -> Result<(), CatalogError> {
-        let topology = self.shards.topology();
-        if topology.levels.of(topology.region) < POLICIES {
-            self.check_policy_level()
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Checks that all regions understand policies.
-    pub(super) fn check_policy_level(&self) -> Result<(), CatalogError> {
-        let regions = self.regions_below_policies();
-        if regions.is_empty() {
-            return Ok(());
-        }
-        let names = regions.iter().map(|&it| self.shards.topology().region_name(it));
-        Err(CatalogError::UpgradeNeeded(names.collect()))
-    }
-
-    /// Once there is a policy, links require the level of the other regions.
-    fn regions_below_policies(&self) -> Vec<RegionId> {
-        let topology = self.shards.topology();
-        let mut regions = vec![topology.region];
-        if !topology.policies.current().is_in_use {
-            regions.extend(topology.peers().iter().map(|peer| peer.id));
-        }
-        regions.retain(|&region| topology.levels.of(region) < POLICIES);
-        regions
-    }
-
-    /// Waits a moment for the other regions to report that they understand policies.
-    pub(super) async fn await_levels(&self, deadline: Instant) {
-        self.shards.await_reports(&self.regions_below_policies(), POLICIES, deadline).await;
-    }
-
     /// Writes the next version towards the policy that `wanted` derives from the present one. Without
     /// `stepwise`, fails if one version is not enough.
     ///
@@ -196,7 +156,6 @@ impl CatalogWriter {
         deadline: Instant,
     ) -> Result<PolicyOutcome, E> {
         self.await_home(deadline).await?;
-        self.await_levels(deadline).await;
         let _serialized = self.changes.lock().await;
         for _ in 0..ATTEMPTS {
             let subject = self.read_subject(change, deadline).await?;
@@ -237,7 +196,6 @@ impl CatalogWriter {
         (consent, may_split): (Consent, bool),
     ) -> Result<PolicyOutcome, CatalogError> {
         self.check_home()?;
-        self.check_policy_level()?;
         let planner = subject.planner();
         let steps = planner.steps(wanted, consent)?;
         let Some(first) = steps.first() else {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{MemberState, level::LOCAL};
+use tombolo_core::MemberState;
 
 use super::{NodesError, Placement};
 
@@ -24,12 +24,24 @@ impl Placement {
             topology.established_peers().for_each(|peer| topology.levels.raise(peer, shared));
             let level = topology.written_level();
             write_at(level);
-            if self.shards.roster().shared_level.max(LOCAL) < level
-                && self.shards.catalog_shard().is_leader()
-            {
+            let roster = self.shards.roster();
+            if !self.shards.catalog_shard().is_leader() || roster.version == 0 {
+                continue;
+            }
+            if roster.needs_lift() {
+                pass.check("raise the release level", self.lift_roster().await);
+            } else if roster.shared_level < level {
                 pass.check("record the release level", self.record_shared_level().await);
             }
         }
+    }
+
+    /// Unlike the end of an upgrade, this needs only a majority of the nodes.
+    async fn lift_roster(&self) -> Result<(), NodesError> {
+        self.change_roster(Instant::now() + TIMEOUT, |roster| {
+            Ok(((), roster.needs_lift().then(|| roster.renewed())))
+        })
+        .await
     }
 
     async fn record_shared_level(&self) -> Result<(), NodesError> {

@@ -11,7 +11,7 @@ use futures::future::join4;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    MemberState, NamespaceId, level,
+    MemberState, NamespaceId,
     policy::{Next, Recorded, Stage, Stamp, Step},
 };
 use tombolo_shard::{DirtyNamespaces, Shard, ShardError, Shards, catalog::has_required_encryption};
@@ -135,7 +135,7 @@ struct Reconciler<'a> {
 impl Reconciler<'_> {
     async fn reconcile(&mut self, namespace: NamespaceId) -> Result<(), ShardError> {
         let (shard, topology) = (self.shard, self.shard.topology());
-        if !shard.is_leader() || topology.levels.of(topology.region) < level::POLICIES {
+        if !shard.is_leader() {
             return Ok(());
         }
         if shard.is_sealed() && shard.id() != topology.catalog_shard() {

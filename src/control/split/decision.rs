@@ -3,7 +3,6 @@
 use tokio::time::Instant;
 use tombolo_core::{
     ShardId,
-    level::{SPLIT_CANCELLATIONS, SPLITS},
     roster::{Roster, RosterError},
     split::SplitDecision,
 };
@@ -17,14 +16,7 @@ impl Splits {
     /// # Errors
     /// See [`crate::Placement::change_roster`].
     pub async fn decide(&self, count: u16, deadline: Instant) -> Result<SplitDecision, NodesError> {
-        let can_cancel = SPLIT_CANCELLATIONS <= self.shards.topology().written_level();
-        let raise = |_: &Roster, it: SplitDecision| {
-            Ok(if can_cancel {
-                it.raised_to(count)
-            } else {
-                SplitDecision::fixed_at(it.tree, count)
-            })
-        };
+        let raise = |_: &Roster, present: SplitDecision| Ok(present.raised_to(count));
         self.change_decision(deadline, raise).await.map(|[_, after]| after)
     }
 
@@ -89,8 +81,8 @@ impl Splits {
         let change = |roster: &Roster| {
             let before = roster.split_decision(tree);
             let next = roster.decide_split(change(roster, before)?);
-            if next.is_some() && roster.level < SPLITS {
-                return Err(RosterError::NoPlacement);
+            if next.is_some() && roster.version == 0 {
+                return Err(RosterError::NotFounded);
             }
             Ok(([before, next.as_ref().unwrap_or(roster).split_decision(tree)], next))
         };

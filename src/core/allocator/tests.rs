@@ -89,12 +89,10 @@ fn a_large_new_region_only_drops_replicas() {
 
 #[test]
 fn first_hosts_are_spread_over_the_nodes_that_respond_and_need_no_move() {
-    let mut region = Region::at_level(FIRST_HOSTS, "abcabcabcabc", 49);
+    let mut region = Region::unplaced("abcabcabcabc", 49);
     region.roster.version = 1;
     assert_eq!(with_first_hosts(&region.roster, &region.survey), None, "the groups exist");
     (1..=12).for_each(|node| region.status(node).replicas = [CATALOG].into());
-    let older = Roster { level: PLACEMENT, ..region.roster.clone() };
-    assert_eq!(with_first_hosts(&older, &region.survey), None);
 
     let mut survey = region.survey.clone();
     survey.nodes.remove(&NodeId(2));
@@ -118,10 +116,12 @@ fn first_hosts_are_spread_over_the_nodes_that_respond_and_need_no_move() {
 #[test]
 fn five_voters_stay_five_after_an_upgrade_and_in_a_new_region_without_zones() {
     for (zones, upgraded, new) in [("----", 3, 3), ("-----", 5, 5), ("abcabc", 5, 3)] {
-        let mut region = Region::at_level(PACKED, zones, 4);
-        assert_eq!(plan(&region.roster, &region.survey), Plan::default());
-        assert_eq!(region.roster.update_placement(Some(3), None), Err(RosterError::NoPlacement));
-        region.roster.level = PLACEMENT;
+        let mut region = Region::unplaced(zones, 4);
+        assert_eq!(plan(&Roster::default(), &region.survey), Plan::default());
+        assert_eq!(Roster::default().update_placement(Some(3), None), Err(RosterError::NotFounded));
+        // A roster of this level is stored without zones and a number of replicas.
+        let old = Roster { level: PACKED, ..region.roster.clone() };
+        region.roster = Roster::from_bytes(old.to_bytes()).unwrap();
         assert_eq!(region.settle(), 0);
         assert_eq!(region.roster.hosts(ONE).len(), upgraded, "{zones}");
         assert_eq!(Region::found(zones, 4).roster.hosts(ONE).len(), new, "{zones}");
@@ -130,7 +130,7 @@ fn five_voters_stay_five_after_an_upgrade_and_in_a_new_region_without_zones() {
 
 #[test]
 fn no_shard_gets_hosts_before_all_have_a_leader() {
-    let mut region = Region::at_level(PLACEMENT, "abc", 3);
+    let mut region = Region::unplaced("abc", 3);
     region.survey.shards.insert(ONE, None);
     assert!(!region.step());
 }

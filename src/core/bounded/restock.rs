@@ -114,7 +114,7 @@ pub fn increases(write: &Write) -> Vec<(usize, u64)> {
     sums.into_values().filter_map(increase).collect()
 }
 
-/// The same request with its [`increases`] as restocks. Needs release level 3.
+/// The same request with its [`increases`] as restocks.
 pub fn with_restocks(mut write: Write, clearance: &Clearance) -> Write {
     for (index, increase) in increases(&write) {
         let action = &mut write.mutations[index].action;

@@ -27,7 +27,6 @@ pub struct RegionBackups {
     pub verified: Option<VerifiedBackup>,
     /// The last attempt to create a backup, if it failed.
     pub failed: Option<FailedBackup>,
-    /// Needs [`crate::level::STAMPS`].
     pub continuous: Option<ContinuousBackup>,
 }
 

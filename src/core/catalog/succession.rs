@@ -95,9 +95,6 @@ pub struct Candidate {
     pub others: BTreeSet<RegionId>,
     /// As the catalog's shard has recorded them.
     pub members: Members,
-    /// Whether predecessors must end their tenures, which earlier releases do not. With that write, the
-    /// other regions notice a former home that returns to an earlier disk image.
-    pub needs_ends: bool,
 }
 
 /// What a region must do next.
@@ -167,12 +164,13 @@ impl Candidate {
         let mut awaited = self.witnesses();
         for report in reports {
             let region = report.region.region;
+            // The end of a tenure lets the others notice a former home that returns to an earlier disk image.
             let has_ended = self.rivals().all(|it| it.home.region != region || it.is_ended);
             if self.members.admits(report.region)
                 && report.members.covers(&excluded)
                 && report.frontier.covers(claim)
                 && frontier.covers_all(&report.frontier)
-                && (has_ended || !self.needs_ends)
+                && has_ended
             {
                 awaited.remove(&region);
             }

@@ -85,7 +85,7 @@ pub struct Settle {
 }
 
 /// Replaces the siblings of a key by the result of a merge function; the ledger records them. The
-/// outcome is whether it was written. Needs the release level [`POLICIES`](crate::level::POLICIES).
+/// outcome is whether it was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettleMerged {
     pub namespace: NamespaceId,
@@ -143,8 +143,7 @@ pub struct RemoveConflicts {
     pub entries: Vec<LedgerPosition>,
 }
 
-/// Changes the mark of an entry of the ledger. Needs the release level
-/// [`REVIEWS`](crate::level::REVIEWS).
+/// Changes the mark of an entry of the ledger.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReviewConflict {
     pub namespace: NamespaceId,
@@ -152,8 +151,7 @@ pub struct ReviewConflict {
     pub review: MarkChange,
 }
 
-/// Makes every replica note digests of its data, which they then compare. It changes nothing, and needs the
-/// release level [`HEALING`](crate::level::HEALING).
+/// Makes every replica note digests of its data, which they then compare. It changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compare {
     /// Whether the replicas also scrub their data as of this command.

@@ -90,8 +90,7 @@ pub struct Merge {
 }
 
 /// Takes the values that this region has lost from another one, at any frontiers ([`crate::repair::regain`]). Has no
-/// effect unless the source has applied all writes that this region has forgotten. Needs the release level
-/// [`HEALING`](crate::level::HEALING).
+/// effect unless the source has applied all writes that this region has forgotten.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Regain(pub Merge);
 
@@ -146,7 +145,7 @@ pub struct Advance {
     /// The branches of the source.
     pub branches: Branches,
     /// What the source has [forgotten](crate::integrity::Integrity::forgotten). Without it, every value that a side
-    /// has applied and lacks counts as superseded. Needs the release level [`HEALING`](crate::level::HEALING).
+    /// has applied and lacks counts as superseded.
     pub forgotten: Added<VersionVector>,
 }
 

@@ -7,6 +7,7 @@ use crate::{
     hlc::HybridTime,
     id::{Dot, NamespaceId, NodeId},
     ledger::tests::any_entry,
+    level,
     members::tests::any_members,
     record::{Content, Rule},
     repair::{RecordDiff, tests::any_diff},

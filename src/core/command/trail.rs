@@ -131,7 +131,7 @@ impl RequestResult {
     }
 }
 
-/// The command that changes results with trails. Needs release level 3, and is safe to repeat.
+/// The command that changes results with trails. It is safe to repeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeResults {
     pub namespace: NamespaceId,

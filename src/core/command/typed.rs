@@ -38,7 +38,7 @@ pub struct Mutation {
 pub enum Action {
     /// Adds to a counter.
     Add(i64),
-    /// Gives the mutation's deadline to all shares of a counter. Needs release level 3.
+    /// Gives the mutation's deadline to all shares of a counter.
     Touch,
     /// Adds an entry to a set.
     Insert(Bytes),

@@ -68,14 +68,14 @@ pub enum Condition {
     /// This context has seen all writes and deletions of the key.
     ContextCurrent(VersionVector),
     /// Always holds, and limits the write's deletion of the key under `lww` to the value that its
-    /// context has seen. Needs release level 3 in this region.
+    /// context has seen.
     OnlySeen,
     /// As `ContextCurrent`, and no value has expired after this time ([`Record::last_expiry`]). Needs
     /// release level 3.
     Unchanged(VersionVector, HybridTime),
-    /// As `ContextCurrent`, for the register at this path of a map. Needs release level 3.
+    /// As `ContextCurrent`, for the register at this path of a map.
     FieldCurrent(VersionVector, Vec<Bytes>),
-    /// On the keys that begin with the check's key. Needs [`crate::level::RANGE_CHECKS`].
+    /// On the keys that begin with the check's key.
     KeysAtMost(Box<KeyLimit>),
 }
 

@@ -16,15 +16,13 @@ use crate::{
     commit::{Attempt, Marks, Part, Prepared, Step, StepOutcome, Verdict, Vote},
     hlc::HybridTime,
     id::RequestId,
-    level,
     members::MemberState,
     record::Rule,
     request::RequestKey,
 };
 
 pub(super) fn execute<S: ShardState>(state: &mut S, step: &Step) -> Result<Outcome, S::Error> {
-    // A new leader may not know the region's level yet.
-    if state.level() < level::COMMITS {
+    if !state.features().has_commits {
         return Ok(Outcome::Locked);
     }
     let (mut verdict, mut vote) = (None, None);

@@ -23,7 +23,6 @@ use crate::{
     hlc::HybridTime,
     id::NamespaceId,
     ledger::Cause,
-    level,
     record::{Content, Eviction, Record},
     typed::{Mutation, MutationError},
     vector::VersionVector,
@@ -129,7 +128,7 @@ impl Seen<'_> {
             return Ok(!has_seen(context, record));
         }
         // An empty context has seen the node absent, as it is now.
-        if context.is_empty() || plan.level() < level::WHOLE_DOCUMENTS || !plan.searches_log {
+        if context.is_empty() || !plan.features().has_whole_documents || !plan.searches_log {
             return Ok(false);
         }
         let found = match self.unseen.take() {

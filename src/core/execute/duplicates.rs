@@ -44,7 +44,7 @@ pub(super) fn result_of<S: ShardState>(
 }
 
 fn trail_of<S: ShardState>(state: &S, write: &Write, answer: &Answer) -> Option<Trail> {
-    if state.level() < level::REQUEST_TRAILS {
+    if !state.features().has_request_trails {
         return None;
     }
     let results = match answer {

@@ -18,7 +18,6 @@ use crate::{
     document::is_root,
     id::{Dot, NamespaceId, RequestId},
     ledger::LedgerEntry,
-    level,
     record::{Rule, Sibling},
     request::RequestKey,
     split::owns,
@@ -64,7 +63,7 @@ pub(super) fn execute_with<S: ShardState>(
             continue;
         }
         // Only a region that has lost its list of branches begins a later one without a predecessor.
-        let is_unknown = level::HEALING <= state.level()
+        let is_unknown = state.features().has_healing
             && change.branch.follows == 0
             && change.branch.since == change.first_seq;
         let last_branch = state.last_branch(ingest.namespace, change.actor).filter(|_| !is_unknown);
@@ -240,7 +239,7 @@ fn store_result<S: ShardState>(
     // Retention starts now, because a change may arrive late, or have been written with a slow
     // clock.
     let (executed_at, fingerprint) = (change.time().max(now), request.fingerprint);
-    let trail = (level::REQUEST_TRAILS <= state.level()).then(|| Trail {
+    let trail = state.features().has_request_trails.then(|| Trail {
         spread: Spread::of(&change.commit),
         ..Trail::new(namespace, !additions.is_empty())
     });

@@ -5,7 +5,6 @@ use crate::{
     command::Write,
     id::NamespaceId,
     integrity::{ChangeIntegrity, Integrity, IntegrityChange},
-    level,
     vector::VersionVector,
 };
 
@@ -42,7 +41,7 @@ pub(super) fn advance_frontier<S: ShardState>(
     namespace: NamespaceId,
     frontier: VersionVector,
 ) {
-    let must_change = state.integrity(namespace).map_or(level::HEALING <= state.level(), |it| {
+    let must_change = state.integrity(namespace).map_or(state.features().has_healing, |it| {
         it.loss.as_ref().is_some_and(|it| it.is_compared && frontier.covers_all(&it.frontier))
     });
     if must_change {

@@ -6,7 +6,6 @@ use super::{ShardState, run};
 use crate::{
     command::{Command, Expire, Ingest, Outcome, ResultsChange, StopReason},
     commit::{Attempt, Parts, Prepared},
-    level::LEFTOVER_PARTS,
     policy::{Stage, Stamp},
 };
 
@@ -30,7 +29,7 @@ pub(super) fn execute<S: ShardState>(
             match state.policy(part.write.namespace) {
                 // It keeps its data, which may be the only copy.
                 Some(policy) => {
-                    policy.is_deleted || (starts_over && state.level() < LEFTOVER_PARTS)
+                    policy.is_deleted || (starts_over && !state.features().has_leftover_parts)
                 }
                 None => starts_over,
             }
@@ -104,23 +103,23 @@ pub fn obstacle_of(parts: &Parts, command: &Command) -> Option<Attempt> {
 
 /// Whether a command passes its [obstacle](obstacle_of). Parts that wait for a recovery must not hold that up.
 fn is_harmless<S: ShardState>(state: &S, command: &Command) -> bool {
-    let has_level = state.level() >= LEFTOVER_PARTS;
+    let keeps_parts = state.features().has_leftover_parts;
     match command {
         Command::RecordPolicy(new) => match state.policy(new.policy.version.namespace) {
             // The end of a suspension can erase the namespace.
             Some(present) => {
                 present.stamp().covers(new.policy.stamp())
-                    && !(has_level && present.stage == Stage::Suspended)
+                    && !(keeps_parts && present.stage == Stage::Suspended)
             }
             // Version 0 states what holds without a policy.
             None => {
-                has_level
+                keeps_parts
                     && new.policy.stamp() == Stamp::ZERO
                     && new.policy.version.holds(new.local.region)
             }
         },
         Command::Seal(_) | Command::RecordMembers(_) => {
-            has_level
+            keeps_parts
                 && state.parts().iter().all(|(_, prepared)| {
                     prepared.is_left_over(state.member(prepared.part.write.actor.region))
                 })

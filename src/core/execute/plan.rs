@@ -4,19 +4,19 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{ShardState, format5::writes_ahead, typed::visible_elements, unseen::SearchBudget};
+use super::{ShardState, migrate::writes_ahead, typed::visible_elements, unseen::SearchBudget};
 use crate::{
     bounded::Shortfall,
     branch::Branch,
     change::Change,
     command::{Extent, Write, WriteResult},
-    format5,
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId},
     intent::Intent,
     ledger::LedgerEntry,
     level,
     members::Members,
+    migrate::{EntryFeatures, format5},
     policy::{Epoch, Recorded},
     record::{Content, Delta, DroppedSibling, Eviction, Record, Rule, Sibling},
     request::{RequestKey, Tags},
@@ -143,6 +143,11 @@ impl<'a, S: ShardState> Plan<'a, S> {
     /// The frontier before the writes.
     pub(super) fn frontier(&self) -> &VersionVector {
         &self.frontier
+    }
+
+    /// See [`ShardState::features`].
+    pub(super) fn features(&self) -> EntryFeatures {
+        self.state.features()
     }
 
     /// See [`ShardState::level`].
@@ -350,7 +355,7 @@ impl<'a, S: ShardState> Plan<'a, S> {
             commit: Vec::new(),
             request: self.tags.request(),
             deltas: self.deltas,
-            stamp: (level::STAMPS <= self.state.level()).then_some(self.stamp),
+            stamp: self.state.features().has_stamps.then_some(self.stamp),
         };
         PlannedChange { namespace, change, records: self.records, ledger: self.ledger }
     }

@@ -2,7 +2,6 @@
 
 use super::ShardState;
 use crate::{
-    level,
     policy::Recorded,
     split::{Seal, SealRefusal, Sealed},
 };
@@ -21,7 +20,7 @@ pub(super) fn execute<S: ShardState>(state: &mut S, seal: &Seal) -> Result<(), S
 
 fn check<S: ShardState>(state: &S, Seal { tree, shard, rules }: &Seal) -> Result<(), SealRefusal> {
     let position = tree.parent(*shard).and(tree.position(*shard));
-    if state.level() < level::SPLITS
+    if !state.features().has_splits
         || tree.children(*shard).is_none()
         || state.position() != position
     {

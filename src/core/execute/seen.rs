@@ -31,7 +31,7 @@ pub(super) fn is_limited(write: &Write, key: &Bytes) -> bool {
 
 /// The result of the deletion if it leaves the record's value or tombstone as it is: that of the write
 /// which remains.
-pub fn spared(
+fn spared(
     record: &Record,
     context: Option<&VersionVector>,
     now: HybridTime,

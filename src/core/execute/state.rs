@@ -18,6 +18,7 @@ use crate::{
     integrity::Integrity,
     ledger::{LedgerEntry, LedgerPosition, MarkChange},
     members::{Member, Members},
+    migrate::EntryFeatures,
     policy::Recorded,
     record::{Record, Sibling},
     repair::RecordDiff,
@@ -58,7 +59,11 @@ pub trait ShardState {
     fn branch(&self) -> u32;
     /// The release level of the command's log entry.
     fn level(&self) -> u32;
-    /// Whether the command is from a log entry of format 5 ([`super::format5`]).
+    /// What the release that wrote the log entry did already.
+    fn features(&self) -> EntryFeatures {
+        EntryFeatures::of(self.level())
+    }
+    /// Whether the command is from a log entry of format 5 ([`super::migrate`]).
     fn is_format_5(&self) -> bool {
         false
     }

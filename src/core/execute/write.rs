@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{
     ShardState, document,
     duplicates::result_of,
-    format5, intent,
+    intent, migrate,
     plan::{Plan, PlannedChange, Replacement},
     repair::{fold_in, fold_in_range, fold_in_values},
     seen,
@@ -133,7 +133,7 @@ pub(super) fn admit<S: ShardState>(
     let frontier = state.frontier(write.namespace);
     let needed = context_ahead(write, &frontier);
     let is_covered = needed.is_empty()
-        || (state.is_format_5() && format5::records_cover_contexts(state, write, &frontier)?);
+        || (state.is_format_5() && migrate::records_cover_contexts(state, write, &frontier)?);
     if !is_covered {
         return Ok(Err(Rejection::ContextAhead { needed, frontier }));
     }
@@ -297,7 +297,7 @@ pub(super) fn plan_all<S: ShardState>(
         }
         let supersedes = record.superseded_by(context.as_ref());
         let excess = if state.is_format_5() {
-            format5::excess_siblings(&record, &supersedes, content)
+            migrate::excess_siblings(&record, &supersedes, content)
         } else {
             excess_siblings(write, &record, &supersedes, content)
         };

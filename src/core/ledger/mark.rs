@@ -47,9 +47,9 @@ pub enum MarkChange {
     Clear,
     /// A repeated review changes nothing, and keeping a value does not hide that it was restored or merged.
     Review(Review),
-    /// Withdraws the review. Needs release level 3.
+    /// Withdraws the review.
     Reopen,
-    /// Takes the mark of another region if it ranks higher. Needs release level 3.
+    /// Takes the mark of another region if it ranks higher.
     Merge(Mark),
 }
 

@@ -88,7 +88,7 @@ pub struct Settings {
     pub regions: Option<BTreeSet<RegionId>>,
     /// The labels that every holder must have.
     pub require: Labels,
-    /// Whether every node of every holder must encrypt its files. Needs release level 3.
+    /// Whether every node of every holder must encrypt its files.
     pub require_encryption: bool,
     pub labels: Labels,
     pub elsewhere: Elsewhere,
@@ -96,12 +96,11 @@ pub struct Settings {
     pub on_isolation: OnIsolation,
     pub isolation_after_ms: u64,
     pub schedule: Schedule,
-    /// A region refuses writes while it alone has a write of this age. Needs release level 5.
+    /// A region refuses writes while it alone has a write of this age.
     pub max_lag_ms: Option<u64>,
     /// Replaces [`Namespace::hold_ms`](crate::catalog::Namespace::hold_ms).
     pub hold_ms: Option<u64>,
     pub retention: Retention,
-    /// Needs release level 5.
     pub indexes: Definitions,
     /// The JSON Schema that written values must satisfy.
     pub schema: Option<AttachmentId>,

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Roster, RosterNode};
-use crate::{id::NodeId, level::ENCRYPTION};
+use crate::id::NodeId;
 
 impl Roster {
     /// The nodes that are not known to be encrypted. `encrypted`: the ids of the encrypted data
@@ -21,7 +21,7 @@ impl Roster {
 
     /// Records that all nodes are encrypted; `None` if that is recorded, or the reports do not show it.
     pub fn record_encryption(&self, encrypted: &BTreeMap<NodeId, String>) -> Option<Self> {
-        let is_new = ENCRYPTION <= self.level && !self.is_encrypted;
+        let is_new = 0 < self.version && !self.is_encrypted;
         (is_new && self.not_encrypted(encrypted).is_empty())
             .then(|| self.changed(|next| next.is_encrypted = true))
     }
@@ -36,28 +36,28 @@ impl Roster {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{level::PACKED, roster::Addresses};
+    use crate::{level::OLDEST, roster::Addresses};
 
     fn reports(directories: &[&str]) -> BTreeMap<NodeId, String> {
         (1..).map(NodeId).zip(directories.iter().map(|&it| it.to_owned())).collect()
     }
 
-    fn roster(level: u32, directories: &[&str]) -> Roster {
+    fn roster(directories: &[&str]) -> Roster {
         let node = |(id, directory)| {
             (id, RosterNode { directory, addresses: Addresses::default(), is_drained: false })
         };
-        Roster::new(level, reports(directories).into_iter().map(node))
+        Roster::new(OLDEST, reports(directories).into_iter().map(node))
     }
 
     #[test]
     fn encryption_is_recorded_only_if_every_node_reports_its_own_directory() {
-        let (region, all) = (roster(ENCRYPTION, &["a", "b"]), reports(&["a", "b"]));
+        let (region, all) = (roster(&["a", "b"]), reports(&["a", "b"]));
         for partial in [&["a"][..], &["a", ""], &["a", "emptied"]] {
             assert_eq!(region.not_encrypted(&reports(partial)), [NodeId(2)].into());
             assert_eq!(region.record_encryption(&reports(partial)), None);
         }
-        assert_eq!(roster(ENCRYPTION, &["a", ""]).record_encryption(&reports(&["a", ""])), None);
-        assert_eq!(roster(PACKED, &["a", "b"]).record_encryption(&all), None);
+        assert_eq!(roster(&["a", ""]).record_encryption(&reports(&["a", ""])), None);
+        assert_eq!(Roster::default().record_encryption(&all), None);
 
         let recorded = region.record_encryption(&all).unwrap();
         assert!(recorded.is_encrypted && recorded.follows(&region));

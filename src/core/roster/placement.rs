@@ -1,7 +1,7 @@
 //! Which nodes should host each shard.
 //!
 //! Invariants:
-//! * Below release level 3 the placement is empty, and every node hosts every shard.
+//! * While the placement is empty, every node hosts every shard.
 //! * A shard has one move at a time, and no move adds a node that was removed.
 //!
 //! Not here: the choice of moves ([`crate::allocator`]).
@@ -12,7 +12,6 @@ use super::{Roster, RosterError, VOTERS_MAX, voter_count};
 use crate::{
     codec::fields,
     id::{NodeId, ShardId},
-    level::PLACEMENT,
 };
 
 /// With fewer replicas, a shard would not survive the loss of a node.
@@ -237,15 +236,12 @@ impl Roster {
         self.voters_among(&nodes.into_iter().take(target.len()).collect(), present)
     }
 
-    /// Sets the number of replicas in the first roster of a region, if its level has placement. By
-    /// default, a region with zones survives the loss of one zone, and one without them that of as many
-    /// nodes as below release level 3.
+    /// Sets the number of replicas in the first roster of a region. By default, a region with zones survives the
+    /// loss of one zone, and a region of five nodes without zones survives the loss of two nodes.
     #[must_use]
     pub fn founded_with(mut self, replicas: Option<u32>, has_zones: bool) -> Self {
-        if PLACEMENT <= self.level {
-            let default = if has_zones || self.nodes.len() < 5 { REPLICAS_MIN } else { 5 };
-            self.placement.replicas = replicas.unwrap_or(default);
-        }
+        let default = if has_zones || self.nodes.len() < 5 { REPLICAS_MIN } else { 5 };
+        self.placement.replicas = replicas.unwrap_or(default);
         self
     }
 
@@ -307,7 +303,7 @@ impl Roster {
     /// Changes the given settings. `None` if they are set already.
     ///
     /// # Errors
-    /// If the region has no placement, or the number of replicas is out of range.
+    /// If the region has no roster, or the number of replicas is out of range.
     pub fn update_placement(
         &self,
         replicas: Option<u32>,
@@ -316,8 +312,8 @@ impl Roster {
         if let Some(bad) = replicas.filter(|it| !(REPLICAS_MIN..=REPLICAS_MAX).contains(it)) {
             return Err(RosterError::Replicas(bad));
         }
-        if self.level < PLACEMENT {
-            return Err(RosterError::NoPlacement);
+        if self.version == 0 {
+            return Err(RosterError::NotFounded);
         }
         let next = self.changed(|Self { placement, .. }| {
             placement.replicas = replicas.unwrap_or(placement.replicas);

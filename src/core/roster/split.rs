@@ -5,7 +5,6 @@ use std::{collections::BTreeSet, iter::successors};
 use super::{Hosts, Roster};
 use crate::{
     id::{NodeId, ShardId},
-    level::SPLIT_CANCELLATIONS,
     split::{ShardMap, ShardTree, SplitDecision},
 };
 
@@ -22,10 +21,7 @@ impl Roster {
     /// Joins a decision with the present one; `None` if that changes nothing.
     pub fn decide_split(&self, decision: SplitDecision) -> Option<Self> {
         let present = self.split_decision(decision.tree);
-        let mut next = present.join(decision);
-        if self.level < SPLIT_CANCELLATIONS {
-            next = SplitDecision::fixed_at(next.tree, next.count);
-        }
+        let next = present.join(decision);
         (next != present).then(|| self.changed(|it| it.split = Some(next)))
     }
 

@@ -14,7 +14,7 @@ use crate::{
     roster::Roster,
 };
 
-/// Fixes the state from which the children of a shard begin. Needs release level 3.
+/// Fixes the state from which the children of a shard begin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seal {
     pub tree: ShardTree,

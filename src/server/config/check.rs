@@ -6,11 +6,11 @@
 
 use super::load::Origin;
 use super::{ClusterKeyMode, Config, Kind};
-use crate::{cluster_key, plaintext, telemetry};
+use crate::{cluster_key, migrate, telemetry};
 use std::collections::BTreeMap;
 use std::fmt;
 use tombolo_core::is_address;
-use tombolo_net::USER_LABEL;
+use tombolo_net::{USER_LABEL, is_loopback};
 use toml::Value;
 
 /// Largest size of a log entry without its request.
@@ -187,8 +187,7 @@ fn check_members(config: &Config, report: &mut Report<'_>) {
             "add this region to [[regions]] or correct region",
         );
     }
-    // The name was not reserved before there were certificates.
-    let is_reserved = || config.tls.cert.is_some() || !plaintext::is_permitted(&config.data_dir);
+    let is_reserved = || !migrate::may_use_reserved_name(config);
     for (i, _) in regions().filter(|(_, region)| region.name == USER_LABEL && is_reserved()) {
         let problem =
             format!("\"{USER_LABEL}\" is reserved, because certificates use it for users");
@@ -291,13 +290,14 @@ fn check_cluster_keys(config: &Config, report: &mut Report<'_>) {
 fn check_exposure(config: &Config, report: &mut Report<'_>) {
     const INSECURE: &str =
         "insecure = true if everyone in this network may read and change all data";
-    let exposed = plaintext::exposed_ports(config);
+    if config.insecure {
+        return;
+    }
+    let ports = config.listen.ports().into_iter();
+    let exposed = Vec::from_iter(ports.filter(|(_, address)| !is_loopback(address)));
     let Some((key, _)) = exposed.first() else { return };
     let addresses = Vec::from_iter(exposed.iter().map(|(_, address)| *address)).join(", ");
     let (lacking, remedy) = if !config.tls.is_required() {
-        if plaintext::is_permitted(&config.data_dir) {
-            return;
-        }
         let remedy = if config.tls.cert.is_some() {
             "set insecure = true until all nodes require TLS and have access control".to_owned()
         } else {

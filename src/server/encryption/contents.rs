@@ -10,14 +10,14 @@ use std::{
 use anyhow::Context;
 use tombolo_encryption::{FileKey, HEADER_BYTES, KeyError, Keyring, SmallFile};
 
-use crate::{assignment, ballast, refusal::refuse};
+use crate::{assignment, ballast, migrate, refusal::refuse};
 
 /// A file that every data store has, and its start without encryption.
 const STORE_FILE: &str = "data/db/CURRENT";
 const PLAIN_STORE: &[u8] = b"MANIFEST-";
 /// What a directory may have and still count as empty, apart from hidden files.
 const WITHOUT_DATA: [&str; 5] =
-    ["lost+found", "keyring.new", assignment::FIRST_LEVEL_FILE, assignment::ID_FILE, ballast::FILE];
+    ["lost+found", "keyring.new", migrate::FIRST_LEVEL_FILE, assignment::ID_FILE, ballast::FILE];
 
 /// For a directory without a keyring.
 pub(super) fn check_not_encrypted(dir: &Path) -> Result<(), KeyError> {

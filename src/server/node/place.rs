@@ -8,7 +8,7 @@ use tombolo_consensus::{Consensus, ConsensusConfig, PeerAddress, has_log, logged
 use tombolo_control::deleted_shards;
 use tombolo_core::{
     NodeId, RegionId, ShardId,
-    level::{FIRST_HOSTS, understood},
+    level::understood,
     roster::{Addresses, Roster, awaits_first_hosts},
     token::TokenKey,
 };
@@ -116,7 +116,7 @@ pub(super) async fn find_nodes(
     topology.nodes.follow(&topology.without_original(Roster::clone(&roster)));
     topology.levels.raise(topology.region, roster.level);
     topology.levels.raise_shared(roster.shared_level);
-    // Nodes of earlier versions do not send their roster to a node that has lost its own.
+    // The others send their roster to a node that has lost its own, but only at the address that they know.
     let is_purged = directory.log.group(u64::from(catalog.0)).state().purged.is_some();
     if let Some(address) = config.join_at.as_ref().filter(|_| roster.version == 0 && is_purged) {
         match assignment::ask_for_nodes(config, address, security, &directory.id).await {
@@ -162,8 +162,7 @@ fn shards_to_open(
     let Directory { log, store, .. } = directory;
     let (stored, deleted) = (store.stored_shards(), deleted_shards(store));
     // Without a roster, a founder of a small region has all shards. Other nodes have yet to learn their own.
-    let awaits_hosts = FIRST_HOSTS <= assignment::first_level(data_dir)
-        && awaits_first_hosts(topology.nodes().len());
+    let awaits_hosts = awaits_first_hosts(topology.nodes().len());
     let knows_shards = roster.nodes.contains_key(&topology.node)
         || !(awaits_hosts || assignment::has_joined(data_dir));
     // A child that the roster lacks may still have to be built.

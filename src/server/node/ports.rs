@@ -39,7 +39,7 @@ use tonic::{
 };
 
 use super::{Node, SetLogFilter};
-use crate::{assignment, config::Config, readiness, reflection};
+use crate::{config::Config, migrate, readiness, reflection};
 
 /// A connection to the HTTP port ends after this time without a request.
 const HTTP_IDLE_MAX: Duration = Duration::from_secs(60);
@@ -171,7 +171,7 @@ impl Node {
             cluster_key,
             config.tls.ca.is_some(),
             config.raft.heartbeat_interval,
-            assignment::first_level(&config.data_dir),
+            migrate::first_level(config),
         );
         let services = Routes::new(self.consensus.raft_service())
             .add_service(tombolo_service::QuestionApi::service(backend, self.stop_streams.clone()))
@@ -193,7 +193,7 @@ impl Node {
             fit,
             config.raft.balance,
             config.raft.election_timeout_min,
-            assignment::first_level(&config.data_dir),
+            migrate::first_level(config),
         );
         let stop = || self.stop_streams.clone();
         self.tasks.spawn("peer monitor", monitor.run(stop()));

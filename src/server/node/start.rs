@@ -36,6 +36,7 @@ use crate::{
     detach,
     directory::{self, Directory},
     encryption::{CheckedKey, DirectoryKeys},
+    migrate,
     moves::UnconfirmedMove,
     original, readiness,
     task_metrics::TaskMetrics,
@@ -66,13 +67,15 @@ impl Node {
         security.report_panics_to(&all_tasks);
         let traces = Traces::start(config, &all_tasks)?;
         let found = if is_server { original::find(config, &security).await } else { None };
+        if is_server {
+            migrate::check_other_nodes(config, &security).await?;
+        }
         let ports = Ports::bind(config).await?;
         directory::check_owner(config)?;
         directory::create(&config.data_dir)?;
         ballast::prepare(&config.data_dir, config.storage.ballast_bytes);
         let directory_keys = master_key.lock()?;
         keys.record_first(config, &directory_keys.files)?;
-        assignment::record_first_level(config)?;
         if is_server {
             assignment::note_new_region(config)?;
             assignment::explain_growth(config);

@@ -36,7 +36,7 @@ pub struct NodeApi {
     /// Whether this node has certificates. Then others need one to join.
     has_tls: bool,
     heartbeat_interval: Duration,
-    /// The code of the release level with which this node's data directory was created.
+    /// The newest release level at which this node lets its region begin.
     first_level: u32,
     /// Random, because the configured regions change only with a restart. Never 0.
     regions_id: u64,

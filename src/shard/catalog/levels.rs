@@ -1,13 +1,13 @@
 //! The release levels of the regions ([`tombolo_core::level`]), and the one at which this region
 //! writes.
 //!
-//! Up to the level [`LOCAL`], a region writes at its own. Above it, what a region writes travels to
-//! all others, some of them through a third one, so it writes at the lowest level of all regions: the
-//! *shared level*. Links report both levels, and the roster remembers the shared one. Levels never fall,
-//! so a region that lacks the latest report only writes at a lower level than it could.
+//! What a region writes travels to all others, some of them through a third one, so it writes at the lowest level
+//! of all regions: the *shared level*. Links report both levels, and the roster remembers the shared one. Levels never
+//! fall, so a region that lacks the latest report only writes at a lower level than it could.
 //!
 //! Invariants:
-//! * Only the roster says which level this region has.
+//! * No level is below [`OLDEST`]. Links refuse a region that still runs at a lower level.
+//! * Only the roster says whether this region has a higher level.
 //! * No level is a record. Writing one by itself, a region on an old disk image would fork its history,
 //!   and a backup would carry it into another cluster.
 //!
@@ -22,7 +22,7 @@ use tokio::{
 };
 use tombolo_core::{
     RegionId,
-    level::{FIRST, LOCAL, POLICIES, SPLITS, exported, released},
+    level::{OLDEST, released},
 };
 
 use super::topology::Topology;
@@ -43,9 +43,9 @@ struct Known {
 }
 
 impl Known {
-    /// A region has the first level until a higher one is known.
+    /// A region has the oldest level until a higher one is known.
     fn of(&self, region: RegionId) -> u32 {
-        self.regions.get(&region).map_or(FIRST, |&level| level.max(FIRST))
+        self.regions.get(&region).map_or(OLDEST, |&level| level.max(OLDEST))
     }
 }
 
@@ -92,9 +92,9 @@ impl Levels {
         self.0.borrow().of(region)
     }
 
-    /// The highest shared level that a roster is known to have; 0 if none has one.
+    /// The highest shared level that a roster is known to have.
     pub fn shared(&self) -> u32 {
-        self.0.borrow().shared
+        self.0.borrow().shared.max(OLDEST)
     }
 }
 
@@ -111,7 +111,7 @@ impl Topology {
         peers.filter(|peer| !peer.member().state.is_joining()).map(|peer| peer.id)
     }
 
-    /// The regions that keep this one from writing at `level`, which is above [`LOCAL`].
+    /// The regions that keep this one from writing at `level`.
     pub fn regions_below(&self, level: u32) -> Vec<RegionId> {
         if level <= self.written_level() {
             return Vec::new();
@@ -122,19 +122,13 @@ impl Topology {
 
     /// The level at which this region writes, so that all others understand it.
     pub fn written_level(&self) -> u32 {
-        let (own, floor) = (self.levels.of(self.region), self.levels.shared().max(LOCAL));
+        let own = self.levels.of(self.region);
+        let floor = self.levels.shared();
         if own <= floor {
             return released(own);
         }
         let others = self.established_peers().map(|peer| self.levels.of(peer).max(floor));
         released(others.fold(own, u32::min))
-    }
-
-    /// The level that other regions, and programs that restore a backup, need for this region's data.
-    pub fn exported_level(&self) -> u32 {
-        let of_policies = if self.policies.current().is_in_use { POLICIES } else { FIRST };
-        let of_splits = if self.splits.is_decided() { SPLITS } else { FIRST };
-        exported(self.written_level()).max(of_policies).max(of_splits)
     }
 }
 
@@ -153,7 +147,7 @@ impl Shards {
     /// Waits a moment for regions to report `level`, if this one has it. A node has no report after its
     /// start or election. It has an outdated one of a region that has just finished an upgrade, or that
     /// had no roster yet.
-    pub async fn await_reports(&self, regions: &[RegionId], level: u32, deadline: Instant) {
+    async fn await_reports(&self, regions: &[RegionId], level: u32, deadline: Instant) {
         let (topology, until) = (self.topology(), wait_end(LEVELS_WAIT, deadline));
         self.await_own_level(deadline).await;
         if level <= topology.levels.of(topology.region) {
@@ -161,7 +155,7 @@ impl Shards {
         }
     }
 
-    /// Waits a moment for this region's level, which a new region has only with its first roster.
+    /// Waits a moment for a new region's first roster, which has its level and its nodes.
     pub async fn await_own_level(&self, deadline: Instant) {
         timeout_at(wait_end(LEVELS_WAIT, deadline), self.wait_for_roster(1)).await.ok();
     }
@@ -174,13 +168,13 @@ mod tests {
     #[test]
     fn the_highest_report_counts() {
         let levels = Levels::default();
-        for level in [3, 5, 0] {
+        for level in [OLDEST, OLDEST + 2, 0] {
             levels.raise(RegionId(2), level);
             levels.raise_shared(level);
         }
         assert_eq!(
             (levels.of(RegionId(2)), levels.of(RegionId(1)), levels.shared()),
-            (5, FIRST, 5)
+            (OLDEST + 2, OLDEST, OLDEST + 2)
         );
     }
 }

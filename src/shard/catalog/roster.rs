@@ -9,7 +9,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     NodeId,
-    level::SPLITS,
     roster::{Applicant, Roster},
 };
 
@@ -103,10 +102,6 @@ impl Shards {
             self.topology().encrypted.follow(&roster);
             self.topology().levels.raise(self.topology().region, roster.level);
             self.topology().levels.raise_shared(roster.shared_level);
-            if roster.split.is_some() {
-                // The decision has required it. A region whose links are refused gets no other report.
-                self.topology().levels.raise_shared(SPLITS);
-            }
             let nodes: BTreeSet<NodeId> = self.topology().nodes().iter().map(|it| it.id).collect();
             self.clock().set_nodes(&nodes);
             retain(&nodes);

@@ -184,8 +184,8 @@ impl Shard {
     /// Decodes a value that was kept for review.
     pub(crate) fn decode_review(&self, value: &[u8]) -> Result<(Branch, Sibling), StorageError> {
         let value = Bytes::copy_from_slice(value);
-        if value.first() == Some(&crate::format::FORMAT_5_REVIEW_VERSION) {
-            return crate::format::decode_review(self.id, value);
+        if value.first() == Some(&crate::migrate::FORMAT_5_REVIEW_VERSION) {
+            return crate::migrate::decode_review(self.id, value);
         }
         decode_whole(self.id, "value for review", REVIEW_VERSION, value, |reader| {
             Ok((Branch::decode(reader)?, Sibling::decode(reader)?))

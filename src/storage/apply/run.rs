@@ -20,8 +20,8 @@ use tombolo_core::{
     index::Indexes,
     integrity::Integrity,
     ledger::{LedgerEntry, LedgerPosition, MarkChange},
-    level,
     members::{Member, Members},
+    migrate::{EntryFeatures, format5},
     policy::Recorded,
     record::Sibling,
     repair::RecordDiff,
@@ -77,12 +77,13 @@ impl<'a> Run<'a> {
                 });
             }
             last = Some(actual);
-            if let ApplyPayload::Commands(commands) = &entry.payload {
-                // An entry that cannot be decoded fails when it is executed.
-                let level = level_of_batch(commands).unwrap_or(level::FIRST);
-                is_packed = is_packed || level::PACKED <= level;
-                stores_roots = stores_roots || level::HEALING <= level;
-                crate::format::allow_level(&shard.engine.db, level)?;
+            // An entry that cannot be decoded fails when it is executed.
+            if let ApplyPayload::Commands(commands) = &entry.payload
+                && let Ok(level) = level_of_batch(commands)
+            {
+                let features = EntryFeatures::of(level);
+                is_packed = is_packed || features.is_packed;
+                stores_roots = stores_roots || features.has_healing;
             }
         }
         Ok(Self {
@@ -98,7 +99,7 @@ impl<'a> Run<'a> {
             is_packed,
             branch: 0,
             is_format_5: false,
-            level: level::FIRST,
+            level: 0,
             stores_roots,
             compare: None,
             overlay: Overlay::default(),
@@ -155,7 +156,7 @@ impl<'a> Run<'a> {
                 self.membership = Some((entry.position, membership.clone()));
                 Ok(Some(Vec::new()))
             }
-            ApplyPayload::Commands(commands) if tombolo_core::format5::is_batch(commands) => {
+            ApplyPayload::Commands(commands) if format5::is_batch(commands) => {
                 self.execute_format_5(commands).map(|()| Some(Vec::new()))
             }
             ApplyPayload::Commands(commands) => {

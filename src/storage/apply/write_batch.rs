@@ -4,14 +4,13 @@ use std::{collections::BTreeMap, sync::atomic::Ordering};
 
 use bytes::Bytes;
 use tombolo_core::{
-    Content, HybridTime, NamespaceId, Record, element, level, merkle, recent::Recent,
-    record::Sibling,
+    Content, HybridTime, NamespaceId, Record, element, merkle, recent::Recent, record::Sibling,
 };
 use tombolo_sabotage::Bug;
 
 use super::{ChangedRecord, Run, tally::live_bytes};
 use crate::{
-    Position, StorageError, changes, format, in_memory,
+    Position, StorageError, changes, in_memory,
     layout::{ExpiringValue, Meta, TreeKey},
     shard::{encode_applied, encode_membership, encode_meta},
     sizes::{Sums, data_bytes},
@@ -104,17 +103,8 @@ fn update_counts(
 impl Run<'_> {
     /// Writes the batch, then updates the state that readers see.
     pub(super) fn write(mut self, last: Position) -> Result<(), StorageError> {
-        if let Some(roster) = &self.roster {
-            format::allow_level(&self.shard.engine.db, roster.level)?;
-        }
-        if !self.overlay.integrity.is_empty() {
-            format::allow_level(&self.shard.engine.db, level::HEALING)?;
-        }
-        if self.is_packed {
-            format::allow_packing(&self.shard.engine.db)?;
-            if !self.shard.view.read().is_packed {
-                self.batch.put(self.keys.meta(Meta::Packed), encode_meta(&true));
-            }
+        if self.is_packed && !self.shard.view.read().is_packed {
+            self.batch.put(self.keys.meta(Meta::Packed), encode_meta(&true));
         }
         self.put_erased_logs()?;
         self.put_indexes()?;

@@ -87,6 +87,8 @@ fn assert_about(bytes: u64, values: u64) {
 #[test]
 fn only_large_values_are_blobs_and_only_once_they_are_enabled() {
     let (dir, store, shard) = fresh();
+    // As in a store of format 7.
+    store.engine.db.set_options(&[("enable_blob_files", "false")]).unwrap();
     run_write_at(&shard, tombolo_core::level::FIRST, write(1, vec![put("large", value(0))]));
     compact(&shard, Area::Shard);
     assert_eq!(store.blob_usage(), BlobUsage::default());
@@ -104,7 +106,6 @@ fn only_large_values_are_blobs_and_only_once_they_are_enabled() {
     assert!(dump(&open(dir_with_blobs.path()).1) == state);
 
     let (store, shard) = open(dir.path());
-    enable(&store.engine.db).unwrap();
     compact(&shard, Area::Shard);
     // The record and its change.
     assert_about(store.blob_usage().bytes, 2);

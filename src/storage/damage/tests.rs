@@ -127,7 +127,7 @@ fn a_store_is_replaced_if_a_record_of_its_manifest_looks_like_one_of_a_recycled_
         let second = 7 + usize::from(u16::from_le_bytes([manifest[4], manifest[5]]));
         manifest[second + 6] = kind;
         fs::write(&path, manifest).unwrap();
-        assert!(!crate::format::has_format_5(dir.path()));
+        assert!(!crate::has_format_5(dir.path()));
 
         let (store, shard) = open(dir.path());
 

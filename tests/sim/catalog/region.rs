@@ -137,9 +137,9 @@ impl Region {
         self.succession().chosen(&self.regions()).unwrap_or(self.configured)
     }
 
-    pub(super) fn candidate(&self, needs_ends: bool) -> Candidate {
+    pub(super) fn candidate(&self) -> Candidate {
         let (succession, members) = (self.succession(), self.disk.members.clone());
-        Candidate { succession, local: self.actor(), others: self.others(), members, needs_ends }
+        Candidate { succession, local: self.actor(), others: self.others(), members }
     }
 
     pub(super) fn write(&mut self, entry: Entry) -> Result<(), Finding> {

@@ -25,8 +25,6 @@ const ROUNDS_TO_SETTLE: usize = 6;
 pub(super) struct World {
     regions: Vec<Region>,
     partition: u8,
-    /// Whether all regions have release level 3.
-    needs_ends: bool,
     /// The end of the range after each creation of a namespace, in any region and history.
     assigned: BTreeSet<u32>,
     rng: StdRng,
@@ -39,7 +37,6 @@ impl World {
         Self {
             regions: ALL.map(Region::new).collect(),
             partition: 0,
-            needs_ends: !seed.is_multiple_of(4),
             assigned: BTreeSet::new(),
             rng: StdRng::seed_from_u64(seed),
             mutant,
@@ -220,7 +217,7 @@ impl World {
             disk.closed.extend(memory.reports.closed(others, &disk.members, &disk.frontier));
         }
         let region = &self.regions[at];
-        let candidate = region.candidate(self.needs_ends);
+        let candidate = region.candidate();
         let entry = match candidate.duty(region.home()).filter(|_| region.is_active()) {
             None => return Ok(()),
             Some(Duty::Write(tenure)) => Entry::Tenure(tenure, None),
@@ -316,7 +313,7 @@ impl World {
 
     fn move_home(&mut self, at: usize, is_forced: bool) -> Result<(), Finding> {
         let region = &self.regions[at];
-        let candidate = region.candidate(self.needs_ends);
+        let candidate = region.candidate();
         if !region.is_active() || candidate.succession.chosen(&region.regions()) == Some(region.id)
         {
             return Ok(());
@@ -361,7 +358,7 @@ impl World {
             image.frontier.get(region.actor()) < self.regions[it].disk.frontier.get(region.actor())
         };
         let is_noticed = region.known().all(has_more);
-        if is_noticed || (self.needs_ends && !has_more(at)) {
+        if is_noticed || !has_more(at) {
             let region = &mut self.regions[at];
             (region.disk, region.memory, region.is_rewound) =
                 (image, Memory::default(), is_noticed);
@@ -395,7 +392,7 @@ impl World {
                 return self.readmit_all(at);
             }
         }
-        let candidate = self.regions[at].candidate(self.needs_ends);
+        let candidate = self.regions[at].candidate();
         Err((Invariant::Settles, format!("the catalog does not move: {candidate:?}")))
     }
 

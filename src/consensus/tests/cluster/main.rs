@@ -976,7 +976,9 @@ async fn a_stopped_node_rejects_proposals_and_can_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_level_of_the_region_decides_how_entries_are_written() {
-    let supported = |node: u64| if node == 1 { 1 } else { 2 };
+    use tombolo_core::level::{NEWEST, OLDEST};
+
+    let supported = |node: u64| if node == 1 { OLDEST } else { NEWEST };
     let cluster = Cluster::start(move |config| {
         steady(config);
         config.level = supported(config.node_id.0);
@@ -987,8 +989,8 @@ async fn the_level_of_the_region_decides_how_entries_are_written() {
         cluster.nodes.iter().for_each(|node| node.follow(&roster));
     };
     cluster.leader().await;
-    follow(1);
-    cluster.nodes.iter().for_each(|node| node.consensus().write_at(1));
+    follow(OLDEST);
+    cluster.nodes.iter().for_each(|node| node.consensus().write_at(OLDEST));
     // A node of the new version writes what the old one must execute.
     while cluster.leader().await == 1 {
         cluster.node(1).consensus().transfer_leadership(TIMEOUT).await;
@@ -996,9 +998,9 @@ async fn the_level_of_the_region_decides_how_entries_are_written() {
     let written = cluster.put("key", b"value").await;
     cluster.wait_until_applied(written.log_id.index).await;
 
-    follow(2);
+    follow(NEWEST);
     let mut failures = cluster.node(1).consensus().failures();
     let failed = timeout(TIMEOUT, failures.wait_for(Option::is_some)).await;
     let reason = failed.expect("the old version stops").unwrap().clone().unwrap();
-    assert!(reason.contains("release level 2"), "{reason}");
+    assert!(reason.contains("release level 6"), "{reason}");
 }

@@ -2,12 +2,11 @@
 //!
 //! When a region is recovered, each shard decides alone whether it keeps its data. So the catalog may start
 //! over, while another shard keeps a namespace that only the former catalog listed. The handshake
-//! suspends such a namespace, unless the peer runs release 0.3.
+//! suspends such a namespace, but a recovery by an earlier release may have left it as it was.
 
 use tokio::time::Instant;
 use tombolo_core::{
     MemberState, NamespaceId, VersionVector,
-    level::POLICIES,
     policy::{NamespacePolicy, Stage, Step},
 };
 use tombolo_shard::Shard;
@@ -26,7 +25,6 @@ pub(super) async fn review_abandoned(
         || shard.is_sealed()
         || member.state != MemberState::Active
         || member != shards.catalog_shard().own_member()
-        || topology.levels.of(topology.region) < POLICIES
     {
         return Ok(());
     }

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     NodeId, ShardId,
     allocator::{GroupReport, Limits, NodeStatus, Plan, Survey, move_replica, plan},
-    level::THIRD,
+    level::OLDEST,
     roster::{Addresses, Applicant, Roster, RosterError},
 };
 
@@ -37,13 +37,13 @@ pub(super) struct Region {
 impl Region {
     /// A stable region with a node for each letter, which is its zone; `-` for none.
     pub(super) fn found(zones: &str, shards: u16) -> Self {
-        let mut region = Self::at_level(THIRD, zones, shards);
+        let mut region = Self::unplaced(zones, shards);
         region.settle();
         region
     }
 
     /// A region in which every node has every shard.
-    pub(super) fn at_level(level: u32, zones: &str, shards: u16) -> Self {
+    pub(super) fn unplaced(zones: &str, shards: u16) -> Self {
         let limits = Limits {
             down_after: 10 * MINUTE,
             drained_down_after: 60 * MINUTE,
@@ -54,7 +54,7 @@ impl Region {
         let shards = (0..shards).map(|id| (ShardId(id), Some(group.clone()))).collect();
         let (nodes, silent) = Default::default();
         let survey = Survey { limits, catalog: CATALOG, nodes, silent, shards };
-        let mut region = Self { roster: Roster::new(level, []), survey, copies: 0 };
+        let mut region = Self { roster: Roster::new(OLDEST, []), survey, copies: 0 };
         zones.chars().for_each(|zone| region.join(zone));
         region.roster = region.roster.founded_with(None, !zones.contains('-'));
         region.follow(|| true);

@@ -25,7 +25,6 @@ use crate::{
     hlc::HybridTime,
     id::{Dot, NamespaceId},
     ledger::Cause,
-    level,
     members::Members,
     policy::{Epoch, Recorded},
     record::{Content, Count, DroppedSibling, Sibling},
@@ -121,7 +120,7 @@ pub(super) fn add<S: ShardState>(
 /// Whether a counter is empty, so that its deletion takes no rights from any region.
 pub(super) fn may_delete<S: ShardState>(plan: &Plan<'_, S>, key: &[u8]) -> Result<bool, S::Error> {
     let is_empty = |it: Position| it.counter.sum() == 0 && it.counter.pending().next().is_none();
-    Ok(level::BOUNDED_DELETIONS <= plan.level() && position(plan, key)?.is_ok_and(is_empty))
+    Ok(plan.features().has_bounded_deletions && position(plan, key)?.is_ok_and(is_empty))
 }
 
 /// Confirms pending restocks, and subtracts their duplicates.

@@ -34,7 +34,7 @@ pub(super) async fn decide(
     let count = check_count(tree, previous, request.count)
         .map_err(|text| Reason::RequestInvalid.status(text, &[]))?;
     let unready = splits.unready_regions(deadline).await;
-    check_members(shards, &unready.not_active)?;
+    check_members(shards, &unready)?;
     check_policies(shards)?;
     let full = nodes_without_room(nodes.gateway().control());
     if !full.is_empty() {

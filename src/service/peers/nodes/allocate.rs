@@ -14,7 +14,6 @@ use tombolo_control::{Control, Placement};
 use tombolo_core::{
     NodeId, ShardId,
     allocator::{Blocker, plan},
-    level::PLACEMENT,
     roster::Roster,
 };
 use tombolo_tasks::Pass;
@@ -35,7 +34,7 @@ pub async fn place_shards(nodes: Arc<Nodes>) {
     let mut worker = worker.waking_on(shards.watch_located_nodes());
     while let Some(mut pass) = worker.next_pass().await {
         let roster = shards.roster();
-        if PLACEMENT <= roster.level && shards.catalog_shard().is_leader() {
+        if 0 < roster.version && shards.catalog_shard().is_leader() {
             let watched = watched(&roster);
             if (1..=WATCHED_MAX).contains(&watched.len()) {
                 pass.pause_for(INTERVAL_MOVING);

@@ -2,19 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tombolo_core::{NodeId, level};
-use tombolo_proto::internal::v1::ProbeResponse;
+use tombolo_core::NodeId;
 use tombolo_shard::Disks;
 
 use super::Nodes;
 
 impl Nodes {
-    /// `low` has the other nodes whose disks are nearly full, and `responses` the last round of probes.
-    pub(super) fn disks(
-        &self,
-        low: &BTreeMap<NodeId, u64>,
-        responses: &BTreeMap<NodeId, ProbeResponse>,
-    ) -> Disks {
+    /// `low` has the other nodes whose disks are nearly full.
+    pub(super) fn disks(&self, low: &BTreeMap<NodeId, u64>) -> Disks {
         let (shards, own) = (self.gateway.shards(), self.gateway.topology().node);
         let full = BTreeSet::from_iter(
             low.keys().copied().chain(shards.headroom().is_low().then_some(own)),
@@ -37,12 +32,9 @@ impl Nodes {
             shards.ids().any(|id| lacks_room(roster.hosts(id)))
                 || status.replicas.iter().any(|&id| roster.has_retired(id))
         };
-        let is_unaware =
-            |node: &&NodeId| responses.get(node).is_some_and(|it| it.level < level::FOURTH);
         Disks {
             full: full.iter().map(|it| it.0).collect(),
             silent: survey.silent.keys().chain(roster.removed.keys()).map(|it| it.0).collect(),
-            unaware: full.iter().filter(is_unaware).map(|it| it.0).collect(),
             needed: full
                 .iter()
                 .filter(needs_catalog)

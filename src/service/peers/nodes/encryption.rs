@@ -35,6 +35,8 @@ impl Nodes {
 
     /// The nodes that keep this region from holding a namespace that requires encryption.
     pub(crate) async fn unencrypted(&self, deadline: Instant) -> Result<UnencryptedNodes, Status> {
+        // A new region knows its nodes only with its first roster.
+        self.gateway.shards().await_own_level(deadline).await;
         self.gateway.refresh_catalog(deadline).await?;
         let (roster, topology) = (self.gateway.shards().roster(), self.gateway.topology());
         if roster.is_encrypted {

@@ -26,7 +26,9 @@ use std::{
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{NamespaceId, NodeId, RegionId, clock_guard::ClockState, level};
+use tombolo_core::{
+    NamespaceId, NodeId, RegionId, clock_guard::ClockState, level, migrate, roster::list,
+};
 use tombolo_edge::{admission::Admission, failure::failure_of, gateway::Gateway};
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_shard::{
@@ -79,7 +81,7 @@ pub struct PeerMonitor {
     election_timeout_min: Duration,
     /// The nodes whose heartbeats are too rare for that.
     rare_heartbeats: BTreeSet<NodeId>,
-    /// The code of the release level with which this node's data directory was created.
+    /// The newest release level at which this node lets its region begin.
     first_level: u32,
 }
 
@@ -131,6 +133,7 @@ impl PeerMonitor {
         while let Some(mut pass) = worker.next_pass().await {
             let (begun, skipped) = (Instant::now(), self.distant_nodes());
             let results = self.probe_all(&skipped).await;
+            self.stop_beside_old_nodes(&results);
             self.log_silent_nodes(&results);
             self.log_rare_heartbeats(&results);
             self.record_low_disks(&results);
@@ -177,7 +180,7 @@ impl PeerMonitor {
             let maintained = self.maintain_roster(&results).await;
             pass.check("update the region's roster", maintained.map_err(failure_of));
             self.report_isolation(results.is_empty());
-            // Without a roster, the region writes at the first release level.
+            // Without a roster, the region has the oldest release level, and cannot change its nodes.
             let is_roster_due = !had_roster && self.all_respond(&results);
             // The shards of a large region elect their first leaders now.
             let is_founded = !had_roster && self.gateway.shards().roster().is_placed();
@@ -203,6 +206,20 @@ impl PeerMonitor {
         ids.filter(|node| !voters.is_empty() && !voters.contains(&node.0)).collect()
     }
 
+    /// A node that has joined its region knows the region's levels only now.
+    fn stop_beside_old_nodes(&self, results: &Responses) {
+        let shards = self.gateway.shards();
+        if !shards.has_caught_up() {
+            return;
+        }
+        let roster = shards.roster();
+        let is_old = |node: &NodeId| migrate::must_stop_first(results[node].level, &roster);
+        let old: BTreeSet<NodeId> = results.keys().copied().filter(is_old).collect();
+        if !old.is_empty() {
+            shards.tasks().fail(&migrate::stop_first_advice(&list("node", &old)));
+        }
+    }
+
     fn all_respond(&self, results: &Responses) -> bool {
         results.len() + 1 == self.gateway.topology().nodes().len()
     }
@@ -221,13 +238,11 @@ impl PeerMonitor {
             let recorded = placement.record_late_node(deadline).await;
             return recorded.map_err(|it| self.nodes.nodes_status(it));
         }
-        // A region that an earlier version has created keeps its level, also if it has no roster yet.
-        let own = self.gateway.topology().level.min(self.first_level);
         // The newest release level at which each node lets the region start.
-        let levels = results.values().map(|it| it.level.min(it.first_level.max(level::FIRST)));
-        let level = levels.fold(own, u32::min);
+        let levels = results.values().map(|response| response.level.min(response.first_level));
+        let level = levels.fold(self.first_level, u32::min).max(level::OLDEST);
         let all_respond = self.all_respond(results);
-        if shards.catalog_shard().is_leader() && level::FIRST <= level {
+        if shards.catalog_shard().is_leader() {
             let created =
                 placement.create_roster(level::released(level), all_respond, deadline).await;
             created.map_err(|error| self.nodes.nodes_status(error))?;
@@ -292,12 +307,11 @@ impl PeerMonitor {
         results.await.into_iter().flatten().collect()
     }
 
-    /// The roster, if a node may need it. Earlier releases do not ask for it.
+    /// The roster, if a node has asked for it.
     fn roster_for(&self, node: NodeId) -> Bytes {
         let roster = self.gateway.shards().roster();
         let known = self.last.get(&node).and_then(|last| last.needs_roster_after);
-        let is_needed =
-            roster.level < level::PLACEMENT || known.is_some_and(|it| it < roster.version);
+        let is_needed = known.is_some_and(|it| it < roster.version);
         if is_needed { roster.to_bytes() } else { Bytes::new() }
     }
 
@@ -394,7 +408,7 @@ impl PeerMonitor {
         }
         let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
         self.low_disks.retain(|node, _| topology.node(*node).is_some());
-        shards.catalog_shard().group().observe_disks(self.nodes.disks(&self.low_disks, results));
+        shards.catalog_shard().group().observe_disks(self.nodes.disks(&self.low_disks));
         shards.headroom().observe_others(self.low_disks.clone());
     }
 

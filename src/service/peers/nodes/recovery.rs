@@ -17,7 +17,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tombolo_core::{
     Command, HybridTime, Member, MemberState, NodeId, ShardId,
     catalog::Region,
-    level,
     members::following,
     roster::{Roster, list},
 };
@@ -243,17 +242,12 @@ impl Recovery<'_> {
     fn check_empty(&self, plan: &Plan) -> Result<(), Status> {
         let empty = plan.choices.iter().filter(|(_, it)| it.replica.is_none()).map(|(id, _)| *id);
         let empty = BTreeSet::from_iter(empty.chain(plan.homeless.iter().copied()));
-        let (topology, level) =
-            (self.nodes.gateway.topology(), self.nodes.gateway.shards().roster().level);
+        let topology = self.nodes.gateway.topology();
         let child = empty.iter().find(|it| topology.tree().parent(**it).is_some());
         if let Some(child) = child.filter(|_| !topology.peers().is_empty()) {
             // Without its data, it does not know where the changes of its ancestors end.
             Err(refused(format!(
                 "no surviving node has shard {child}, which a split has created; copy the whole region from another one"
-            )))
-        } else if let Some(child) = child.filter(|_| level < level::HEALING) {
-            Err(refused(format!(
-                "no surviving node has shard {child}, which a split has created, and starting it empty needs release level 4; restore the region from a backup"
             )))
         } else if empty.contains(&topology.catalog_shard()) {
             Err(refused("no surviving node has the catalog; restore the region from a backup"))
@@ -341,10 +335,7 @@ impl Recovery<'_> {
     fn has_only_fenced_peers(&self) -> bool {
         let topology = self.nodes.gateway.topology();
         let is_fenced = |region: &Region| region.member().state == MemberState::Fenced;
-        // Earlier levels make the numbers of locks from incarnations.
-        level::LOCK_COUNTERS <= self.nodes.gateway.shards().roster().level
-            && topology.peers().is_empty()
-            && topology.regions().iter().any(is_fenced)
+        topology.peers().is_empty() && topology.regions().iter().any(is_fenced)
     }
 
     /// Succeeds when all shards have leaders, and accept writes unless another region must decide that.

@@ -37,10 +37,6 @@ impl Nodes {
             NodesError::Refused(error) => match error {
                 RosterError::Unknown(_) => Reason::NodeNotFound.status(text, &[]),
                 RosterError::Replicas(_) => Reason::RequestInvalid.status(text, &[]),
-                RosterError::NoPlacement => {
-                    let region = self.gateway.topology().local_name();
-                    Reason::UpgradeNeeded.status(text, &[("regions", region)])
-                }
                 RosterError::IdUsed { .. }
                 | RosterError::HasLeft(_)
                 | RosterError::HasMoved(_)
@@ -62,6 +58,7 @@ impl Nodes {
                 | RosterError::UnsupportedLevel { .. }
                 | RosterError::ReplacementTaken(_) => Reason::NodeRefused.status(text, &[]),
                 RosterError::LastNode(_)
+                | RosterError::NotFounded
                 | RosterError::MajorityLost { .. }
                 | RosterError::AllDrained
                 | RosterError::Silent(_)

@@ -2,6 +2,7 @@
 
 use tombolo_core::{
     command::ChangeRoster,
+    level,
     merkle::leaf_of,
     roster::{Hosts, Roster},
     split::SplitDecision,
@@ -186,7 +187,6 @@ fn snapshots_carry_the_seal_and_the_deletion_of_the_user_data() {
         (parent.sealed_at(), &*parent.watch_sealed().borrow()),
         (source.sealed_at(), &sealed.sealed)
     );
-    assert_eq!(store.format_version(), format::NEWEST);
     build(&parent, &sealed);
 
     replace(&source);

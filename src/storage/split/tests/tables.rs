@@ -79,7 +79,6 @@ fn large_values_of_the_children_are_blobs() {
     let puts = (0..30).map(|it| put(&format!("key-{it:02}"), incompressible(it, 20_000)));
     run_write(&parent, write(1, puts.collect()));
     run(&parent, &[Command::Trim(Trim { namespace: LWW, upto: parent.frontier(LWW) })]);
-    format::allow_packing(&store.engine.db).unwrap();
     store.flush().unwrap();
     let before = store.blob_usage().bytes;
 

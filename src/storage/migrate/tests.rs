@@ -114,7 +114,7 @@ fn an_upgrade_drops_partly_received_snapshots() {
     assert!(has_format_5(dir.path()));
     let (store, shard) = open(dir.path());
     assert!(!dir.path().join("snapshot-in").exists());
-    assert_eq!(version(&store.engine.db, dir.path()).unwrap(), Some(UPGRADED));
+    assert_eq!(version(&store.engine.db, dir.path()).unwrap(), Some(NEWEST));
     assert_eq!(shard.branches(LWW).of(LOCAL), [format5::BRANCH]);
 }
 
@@ -135,39 +135,44 @@ fn requested(level: u32, index: u64) -> ApplyEntry {
     entry_at(level, index, &[Command::Write(write), Command::Write(small)])
 }
 
-fn has_blobs(store: &crate::Store) -> bool {
-    let mut files = fs::read_dir(store.dir().join("db")).unwrap();
-    files.any(|file| file.unwrap().path().extension().is_some_and(|it| it == "blob"))
+#[test]
+fn a_store_of_a_later_format_gets_the_newest_version_before_any_write() {
+    for format in OLDEST_READABLE..NEWEST {
+        let (dir, store, shard) = fresh();
+        write_with_version(&store.engine.db, WriteBatch::default(), format).unwrap();
+        drop((store, shard));
+        let copy = crashed(&open(dir.path()).0);
+        let options = db_options(StoreConfig::default(), &Files::default());
+        let db = DB::open_for_read_only(&options, copy.path().join("db"), false);
+        assert_eq!(version(&db.unwrap(), copy.path()).unwrap(), Some(NEWEST));
+    }
 }
 
 #[test]
-fn new_forms_follow_the_new_version_and_are_written_only_at_level_2() {
+fn a_shard_is_packed_from_its_first_entry_of_level_2_on() {
     let (_dir, store, shard) = fresh();
     shard.apply(&[requested(level::FIRST, 1), requested(level::FIRST + 1, 2)]).unwrap();
     store.flush().unwrap();
-    assert_eq!((store.format_version(), has_blobs(&store)), (FORMAT_VERSION, false));
     assert_eq!([Kind::Change, Kind::Dedup].map(|kind| count_pairs(&shard, kind)), [4, 2]);
 
     shard.apply(&[requested(level::PACKED, 3)]).unwrap();
     let copy = crashed(&store);
-    let (before, lost) = open(copy.path());
-    assert_eq!((before.format_version(), lost.applied()), (PACKED, Some(position(2))));
+    let (_before, lost) = open(copy.path());
+    assert_eq!(lost.applied(), Some(position(2)));
     lost.apply(&[requested(level::PACKED, 3)]).unwrap();
     assert_eq!(dump(&lost), dump(&shard));
 
     store.flush().unwrap();
     let copy = crashed(&store);
-    let (after, kept) = open(copy.path());
-    assert_eq!((after.format_version(), has_blobs(&after)), (PACKED, true));
+    let (_after, kept) = open(copy.path());
     kept.apply(&[requested(level::FIRST, 4)]).unwrap();
     assert_eq!([Kind::Dedup, Kind::DedupBlock].map(|kind| count_pairs(&kept, kind)), [2, 1]);
 }
 
 #[test]
-fn a_store_gets_the_new_version_from_a_packed_snapshot_only() {
+fn snapshots_are_installed_before_and_after_their_shard_is_packed() {
     let ((_from, _source, shard), (_to, store, replica)) = (fresh(), fresh());
-    for (index, level, expected) in [(1, level::FIRST, FORMAT_VERSION), (2, level::PACKED, PACKED)]
-    {
+    for (index, level) in [(1, level::FIRST), (2, level::PACKED)] {
         shard.apply(&[requested(level, index)]).unwrap();
         let mut export = shard.export().unwrap();
         let mut install = store.begin_install(SHARD, "id").unwrap();
@@ -175,8 +180,7 @@ fn a_store_gets_the_new_version_from_a_packed_snapshot_only() {
             install.write(chunk.number, &chunk.data, chunk.crc).unwrap();
         }
         replica.install(install.finish(export.totals().unwrap()).unwrap()).unwrap();
-        assert_eq!((store.format_version(), replica.applied()), (expected, shard.applied()));
-        assert_eq!(open(crashed(&store).path()).0.format_version(), expected);
+        assert_eq!(replica.applied(), shard.applied());
         assert_caches_match(&replica, &dump(&shard));
         // Fills the record cache with what the next snapshot replaces.
         run_write_at(&replica, level::FIRST, write(99, vec![put("a", "other")]));

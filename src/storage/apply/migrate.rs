@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tombolo_core::{
     NamespaceId, RegionId, VersionVector,
-    execute::format5::{State, execute},
-    format5::decode_batch,
+    execute::migrate::{State, execute},
+    migrate::format5::decode_batch,
 };
 
 use super::Run;

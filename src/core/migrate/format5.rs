@@ -3,7 +3,7 @@
 //!
 //! Neither is rewritten by an upgrade. The replicas of a shard have applied different parts of its
 //! log when they stop, so the rest must have the effect that it had then
-//! ([`crate::execute::format5`]).
+//! ([`crate::execute::migrate`]).
 //!
 //! Invariants:
 //! * All writes of format 5 are on the branch [`BRANCH`], in every region.
@@ -27,6 +27,8 @@ use crate::{
 /// The branch of all writes of format 5, which had no branches. No other branch begins at 0.
 pub const BRANCH: Branch = Branch { id: 5, since: 0, follows: 0 };
 
+/// The level at which its log entries are executed.
+pub(crate) const LEVEL: u32 = crate::level::FIRST;
 pub(crate) const BATCH_VERSION: u8 = 2;
 const CHANGE_VERSION: u8 = 3;
 /// With the amount by which the dependencies exceed the origin's frontier.

@@ -11,7 +11,7 @@ use tombolo_core::{
     Dot, MemberState, NamespaceId,
     catalog::Region,
     command::{Check, Condition},
-    format5,
+    migrate::format5,
 };
 use tombolo_shard::{ShardError, catalog::read_records};
 

@@ -1,4 +1,4 @@
-//! Executes the log entries of store format 5 ([`crate::format5`]), with the effect that they had in
+//! Executes the log entries of store format 5 ([`crate::migrate::format5`]), with the effect that they had in
 //! the version that wrote them.
 //!
 //! This file has everything that has changed since:
@@ -23,9 +23,9 @@ use crate::{
     Command,
     branch::Branches,
     command::{Expire, Write},
-    format5::{self, Advance, BRANCH, Header, Kind, Merge},
     id::{Actor, Dot, NamespaceId, RegionId},
     ledger::LedgerEntry,
+    migrate::format5::{self, Advance, BRANCH, Header, Kind, Merge},
     record::{Content, Record, Sibling},
     repair::{self, MissingCause, Sides},
     vector::VersionVector,
