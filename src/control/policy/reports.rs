@@ -69,7 +69,7 @@ impl PolicyRollout {
             return BTreeSet::new();
         }
         let (is_placed, is_publisher) = (self.shards.roster().is_placed(), catalog.is_leader());
-        // Without placement, the publisher has every shard, and other nodes may run an earlier release.
+        // Without placement, the publisher has every shard.
         let is_source = |it: &Shard| if is_placed { it.is_leader() } else { is_publisher };
         let sources: Vec<_> = self.shards.local_replicas().filter(is_source).collect();
         let (reports, unsettled) = self.unpublished(&sources, namespaces);

@@ -19,7 +19,7 @@ use super::{NamespaceErasure, Purges};
 
 /// Format version of a report in a probe.
 const REPORT_VERSION: u8 = 2;
-/// The same while every node has every shard. Earlier releases read only this one, a [`NodeErasure`].
+/// The same while every node has every shard. It has only a [`NodeErasure`].
 const UNPLACED_VERSION: u8 = 1;
 
 impl Purges {

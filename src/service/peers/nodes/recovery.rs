@@ -29,7 +29,7 @@ use tombolo_proto::{
 };
 use tombolo_shard::Fence;
 use tombolo_tasks::blocking;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use self::plan::{Choice, Plan, Reports, end_of, plan};
 use super::{Nodes, start_check::ask_members};
@@ -401,9 +401,6 @@ impl Recovery<'_> {
         let mut client = NodeServiceClient::new(gateway.routing.channels().get(&node.raft)?);
         let problem = match tokio::time::timeout(CALL_TIMEOUT, client.recover(request)).await {
             Ok(Ok(response)) => return Ok(response.into_inner()),
-            Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                "it runs an earlier release".to_owned()
-            }
             Ok(Err(status)) => status.message().to_owned(),
             Err(_) => "timeout".to_owned(),
         };
