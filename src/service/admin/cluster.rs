@@ -340,28 +340,9 @@ impl ClusterService for ClusterApi {
 
     async fn list_shards(
         &self,
-        request: Request<pb::ListShardsRequest>,
+        _: Request<pb::ListShardsRequest>,
     ) -> Result<Response<pb::ListShardsResponse>, Status> {
-        let shards = self.replicas();
-        let roster = self.gateway.shards().roster();
-        let is_settled = |shard: &pb::Shard| {
-            let voters = shard.voters.iter().copied().map(NodeId).collect();
-            roster.version == 0 || roster.voters(&voters) == voters
-        };
-        let local = pb::ListShardsResponse { shards };
-        if roster.is_placed() || local.shards.iter().all(is_settled) {
-            return Ok(Response::new(local));
-        }
-        // Leaders of earlier releases do not report what their changes of voters wait for.
-        let (replies, _) = self.gateway.routing.fan_out(&request, PROBE_TIMEOUT, local).await;
-        let mut replies = replies.into_iter();
-        let mut local = replies.next().unwrap_or_default();
-        for other in replies.flat_map(|reply| reply.shards).filter(|it| !it.waits_for.is_empty()) {
-            if let Some(shard) = local.shards.iter_mut().find(|it| it.shard == other.shard) {
-                shard.waits_for = other.waits_for;
-            }
-        }
-        Ok(Response::new(local))
+        Ok(Response::new(pb::ListShardsResponse { shards: self.replicas() }))
     }
 
     async fn drain_node(

@@ -37,7 +37,7 @@ struct Known {
 }
 
 impl Homes {
-    /// Records the number of a home region from a message. Earlier versions send 0.
+    /// Records the number of a home region from a message.
     pub fn report(&self, reporter: Reporter, home: u32) {
         let home = u16::try_from(home).ok().filter(|&it| it > 0).map(RegionId);
         self.0.lock().reported.insert(reporter, home);

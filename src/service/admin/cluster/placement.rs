@@ -80,7 +80,6 @@ impl View<'_> {
         let blocker = if self.roster.is_placed() {
             self.survey.check_settled(self.roster, id).err()
         } else {
-            // Leaders of earlier releases report nothing.
             let local = replicas::describe(self.control, id);
             (row.voters, row.learners) = (local.voters, local.learners);
             row.hosts =

@@ -72,9 +72,8 @@ pub(super) async fn cancel(
 
 /// The room that a node needs to split a shard.
 pub(crate) fn room_for(shards: &Shards, id: ShardId) -> u64 {
-    // A leader of an earlier release reports only the size of its replica.
     let status = shards.status_of(id).filter(|_| shards.topology().splits.map().is_leaf(id));
-    status.map_or(0, |it| it.split_bytes.max(it.group.bytes))
+    status.map_or(0, |status| status.split_bytes)
 }
 
 pub(crate) fn nodes_without_room(Control { shards, placement, .. }: &Control) -> Vec<u64> {

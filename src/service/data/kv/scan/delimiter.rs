@@ -1,7 +1,7 @@
 //! Scans with a delimiter, which list one level of a key tree.
 //!
 //! The scan finds the first live key with a common prefix as it finds any key, and then moves all shards past that
-//! prefix. Their hosts see only ranges, so they may run an earlier release.
+//! prefix. Their hosts see only ranges.
 
 use bytes::Bytes;
 use tombolo_core::element;
