@@ -398,7 +398,7 @@ fn print_table(
     };
     let shown: Vec<usize> = (0..header.len()).filter(is_shown).collect();
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).force_no_tty();
+    table.load_style(presets::NOTHING);
     table.set_header(shown.iter().map(|&column| header[column]));
     for row in rows {
         table.add_row(shown.iter().map(|&column| printable(&row[column])));

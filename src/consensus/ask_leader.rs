@@ -15,7 +15,7 @@ use tombolo_core::roster::Roster;
 use tombolo_core::{NodeId, ShardId};
 use tombolo_proto::internal::v1 as pb;
 use tombolo_raftlog::LogId;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::group::Group;
 use crate::network::client::Transport;
@@ -40,8 +40,6 @@ pub struct LeaderAnswer {
 pub enum NoAnswer {
     #[error("no leader of the shard responds")]
     NoLeader,
-    #[error("a node runs an earlier release")]
-    EarlierRelease,
 }
 
 /// Finds and asks leaders.
@@ -64,7 +62,6 @@ impl Leaders {
         for node in &asked {
             responses.push(self.ask_node(*node, shard));
         }
-        let mut problem = NoAnswer::NoLeader;
         while let Some(response) = responses.next().await {
             match response {
                 Ok(pb::AskLeaderResponse {
@@ -88,13 +85,10 @@ impl Leaders {
                         responses.push(self.ask_node(leader, shard));
                     }
                 }
-                Err(status) if status.code() == Code::Unimplemented => {
-                    problem = NoAnswer::EarlierRelease;
-                }
                 Err(status) => tracing::debug!(%shard, %status, "a host does not respond"),
             }
         }
-        Err(problem)
+        Err(NoAnswer::NoLeader)
     }
 
     async fn ask_node(

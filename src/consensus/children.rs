@@ -28,7 +28,7 @@ use crate::types::{
     log_id_to_log, run_blocking,
 };
 
-/// The pause before a voter is asked again that cannot be reached, or does not wait for its group as in release 0.5.
+/// The pause before a voter is asked again that cannot be reached.
 const ASK_PAUSE_MIN: Duration = Duration::from_millis(2);
 const ASK_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The time until an election is repeated, because its requests may be lost. It doubles each time, so

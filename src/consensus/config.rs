@@ -201,12 +201,11 @@ impl ConsensusConfig {
         let heartbeat = millis(self.raft.heartbeat_interval);
         let election_min = millis(self.raft.election_timeout_min);
         let election_max = millis(self.raft.election_timeout_max);
-        // Acknowledged appends replace heartbeats, if the election timeout allows for the delay.
-        let may_suppress = 2 * heartbeat + heartbeat / 4 < election_min;
         openraft::Config {
             cluster_name: format!("{}/{}/{shard}", self.cluster_id, self.region),
             heartbeat_interval: heartbeat,
-            heartbeat_min_interval: may_suppress.then_some(heartbeat),
+            // Acknowledged appends replace heartbeats.
+            heartbeat_min_interval: Some(heartbeat),
             election_timeout_min: election_min,
             election_timeout_max: election_max,
             enable_pre_vote: Some(true),
@@ -215,12 +214,11 @@ impl ConsensusConfig {
             max_payload_entries: 1024,
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
-            replication_lag_threshold: 1000,
             install_snapshot_timeout: 3_600_000,
             api_channel_size: Some(1024),
             notification_channel_size: Some(1024),
             state_machine_channel_size: Some(256),
-            backoff: "50ms 100ms ...1s".to_owned(),
+            backoff: Some("50ms 100ms ...1s".to_owned()),
             ..openraft::Config::default()
         }
         .validate()

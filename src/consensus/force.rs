@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use openraft::EntryPayload;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use tombolo_core::command::{decode_batch, encode_batch};
 use tombolo_core::{Command, level, split};
 use tombolo_proto::internal::v1 as pb;
@@ -121,8 +121,8 @@ impl Group {
         let vote = Vote::new_committed(term, NO_NODE);
         let request = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: None };
         match self.raft().append_entries(request).await.map_err(io::Error::other)? {
-            AppendEntriesResponse::Success => Ok(()),
-            _ => Err(io::Error::other("the replica has changed meanwhile")),
+            Ok(_) => Ok(()),
+            Err(_) => Err(io::Error::other("the replica has changed meanwhile")),
         }
     }
 }

@@ -213,8 +213,8 @@ impl Replica {
         }
     }
 
-    /// Installs a snapshot through openraft, one at a time even if callers give up: the core panics
-    /// if a second snapshot overtakes the first (openraft #2116, decision 12).
+    /// Installs a snapshot through openraft. Finishes even if the caller gives up, so that neither
+    /// restored data nor the closing of the replica overtakes it.
     pub(crate) async fn install(
         self,
         vote: Vote,
@@ -228,12 +228,8 @@ impl Replica {
             // durable. An empty append drops only those from the conflicting one on.
             let (prev_log_id, entries) = (snapshot.meta.last_log_id, Vec::new());
             let append = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: None };
-            self.raft().append_entries(append).await.map_err(|_| Fatal::Stopped)?;
-            let answer = self.raft().install_full_snapshot(vote, snapshot).await?;
-            // openraft skips a snapshot if it has accepted its entries, but they may not be durable
-            // yet.
-            until_synced(&self.log).await.map_err(|_| Fatal::Stopped)?;
-            Ok(answer)
+            let _conflict = self.raft().append_entries(append).await.map_err(|_| Fatal::Stopped)?;
+            self.raft().install_full_snapshot(vote, snapshot).await
         });
         install.await.ok().flatten().unwrap_or(Err(Fatal::Stopped))
     }
@@ -665,7 +661,7 @@ impl Group {
                 .map(|(node, at)| (node, at.map(|at| millis(at.elapsed()))))
                 .collect(),
             voters: raft.membership_config.voter_ids().collect(),
-            learners: raft.membership_config.membership().learner_ids().collect(),
+            learners: raft.membership_config.membership().non_write_voter_ids().collect(),
             has_settled_members: raft.membership_config.get_joint_config().len() == 1
                 && raft.membership_config.log_id() == raft.committed_membership_config.log_id(),
             copies,
@@ -959,7 +955,6 @@ impl Group {
             leading.send_if_modified(|before| {
                 if let Some(leader) = now.leader.filter(|leader| before.leader != Some(*leader)) {
                     let (shard, term) = (self.inner.shard, now.term);
-                    // After a restart, this is the leader of the stored vote, which may be gone.
                     tracing::info!(%shard, %leader, term, "last known leader of the shard");
                     self.inner.leader_changes.fetch_add(1, Ordering::Relaxed);
                 }

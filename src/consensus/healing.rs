@@ -171,7 +171,7 @@ impl Healer<'_> {
         {
             answer.set_state(ReplicaState::Lacking);
         }
-        // Nodes of earlier releases do not answer, and are asked last.
+        // Nodes that have not answered are asked last.
         let is_source =
             |node: &u64| answers.get(node).is_none_or(|it| it.state() == ReplicaState::Sound);
         let mut sources =

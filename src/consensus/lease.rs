@@ -4,10 +4,10 @@
 //! for some time: its own election timeout, which may differ from the leader's. So while a majority
 //! has accepted messages that were sent within their promised times, no other leader exists. 80 % of
 //! each is used; the rest is a margin for clocks that run at different speeds. Followers without
-//! lease reads, and those of earlier versions, promise nothing.
+//! lease reads promise nothing.
 //!
-//! This is not openraft's lease, which counts the answer to one append as the answer to a later,
-//! empty one. Here, each answer counts for the time at which its own request was sent.
+//! This is not openraft's lease, which takes the leader's own election timeout for the promise of
+//! every follower. Here, each answer counts for the time at which its own request was sent.
 //!
 //! Invariants:
 //! * After this node has asked another one to take over, which ends the followers' promise, it has

@@ -17,9 +17,10 @@ use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
-use openraft::{LogState, OptionalSend, RaftLogReader};
+use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 use tombolo_raftlog::{Callback, Group, LogError};
 use tombolo_sabotage::Bug;
@@ -131,8 +132,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(entries)
     }
 
+    /// Hides that the vote is committed. After every start, openraft would otherwise neither vote nor campaign
+    /// for a lease. [`crate::quarantine`] does that only if the node has made a promise.
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.group.state().vote.map(vote_from_log))
+        Ok(self.group.state().vote.map(|vote| Vote { committed: false, ..vote_from_log(vote) }))
     }
 
     async fn limited_get_log_entries(
@@ -143,7 +146,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(start..end, READ_BYTES_MAX)
     }
 
-    /// Reads in pieces, so that applying a long range holds only one piece in memory.
+    /// Returns entries without their commands, which the state machine reads when it applies them. openraft
+    /// collects this stream, so a replica that catches up would otherwise hold its whole backlog in memory.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -153,9 +157,14 @@ impl RaftLogReader<TypeConfig> for LogStore {
     {
         let range = self.bounds(&range);
         stream::try_unfold((self.clone(), range), |(log, mut range)| async move {
-            let piece = log.read(range.clone(), READ_BYTES_MAX)?;
+            let mut piece = log.read(range.clone(), READ_BYTES_MAX)?;
             let Some(last) = piece.last() else { return Ok::<_, io::Error>(None) };
             range.start = last.log_id.index + 1;
+            for entry in &mut piece {
+                if let EntryPayload::Normal(commands) = &mut entry.payload {
+                    commands.0 = Bytes::new();
+                }
+            }
             Ok(Some((stream::iter(piece).map(Ok), (log, range))))
         })
         .try_flatten()

@@ -1,15 +1,15 @@
 //! Excludes a restarted replica from elections for a short time.
 //!
 //! A leader that serves lease reads relies on its followers' promise not to vote for another
-//! candidate until the lease expires. openraft keeps that promise only in memory: a restarted
-//! follower would vote immediately, while the old leader still serves reads from its lease. This
-//! was reproduced, with stale reads until the lease had expired. So a replica that has a vote or a
-//! log, and may therefore have made a promise, rejects `Vote` and `PreVote` and starts no election
-//! for 1.25 leases after its start.
+//! candidate until the lease expires. If a restarted follower voted immediately, the old leader
+//! would serve stale reads from its lease. So a replica that has a vote or a log, and may therefore
+//! have made a promise, rejects `Vote` and `PreVote` and starts no election for 1.25 leases after
+//! its start.
 //!
 //! A node makes promises only if its lease reads are enabled, because the quarantine delays the
 //! recovery of a restarted cluster. The settings may have changed with the restart, so a file has
-//! the longest promise that may still be in effect.
+//! the longest promise that may still be in effect. openraft's own wait after a start does neither,
+//! so [`crate::log_store`] disables it.
 //!
 //! Leadership transfers are allowed: the old leader has requested them, and has ended its lease.
 

@@ -10,9 +10,8 @@
 //! Followers serve linearizable reads as well, and may apply an entry earlier than the leader. So
 //! the barrier covers everything that the leader has told them to apply.
 //!
-//! openraft has a similar function, which is not used. It counts the answer to an append as the
-//! answer to a later, empty one. After a partition, late answers confirmed a replaced leader, and
-//! its reads were stale.
+//! openraft has a similar function, which must not be used: our transport lets the late answer to a
+//! heartbeat count for the next one, so it could confirm a replaced leader.
 //!
 //! With lease reads, a valid lease ([`crate::lease`]) is sufficient proof, and no message is sent.
 //!

@@ -37,7 +37,7 @@ use crate::rebuild::{Rebuild, missing_upto};
 use crate::snapshot::{SnapshotCache, SnapshotData};
 use crate::types::{
     Entry, LogId, Outcomes, SnapshotMeta, StoredMembership, TypeConfig, bad_data,
-    encode_membership, entry_from_log, log_id_from_position, position, run_blocking,
+    encode_membership, entry_from_log, log_id_from_position, log_id_to_log, position, run_blocking,
     run_in_background, stored_membership,
 };
 
@@ -48,12 +48,7 @@ const RUN_ENTRIES_MAX: usize = 512;
 /// Size above which a run is applied on a blocking thread.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
-pub(crate) type ShardSnapshot = Snapshot<
-    openraft::alias::CommittedLeaderIdOf<TypeConfig>,
-    u64,
-    crate::types::Member,
-    SnapshotData,
->;
+pub(crate) type ShardSnapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// The state machine of one group. Only one clone is in use at a time.
 #[derive(Clone)]
@@ -114,6 +109,23 @@ impl StateMachine {
         let ApplyPayload::Commands(commands) = &entry.payload else { return Ok(()) };
         let level = level_of_batch(commands).map_err(bad_data)?;
         if self.level < level { Err(bad_data(outdated(level, self.level))) } else { Ok(()) }
+    }
+
+    /// Reads the commands that [`crate::log_store`] has left out of an entry.
+    fn with_commands(
+        &self,
+        (mut entry, responder): EntryResponder<TypeConfig>,
+    ) -> Result<EntryResponder<TypeConfig>, io::Error> {
+        if let EntryPayload::Normal(commands) = &mut entry.payload
+            && commands.0.is_empty()
+        {
+            let id = log_id_to_log(&entry.log_id);
+            let read = self.log.read(id.index..id.index + 1, 0).map_err(io::Error::other)?;
+            let stored = read.into_iter().find(|stored| stored.id == id);
+            let lacking = || bad_data(format_args!("the log lacks entry {id}"));
+            commands.0 = stored.ok_or_else(lacking)?.payload;
+        }
+        Ok((entry, responder))
     }
 
     async fn apply_run(&self, run: Run) -> Result<(), io::Error> {
@@ -239,10 +251,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         while let Some(first) = entries.next().await {
             let mut run = Run::default();
-            run.push(first?);
+            run.push(self.with_commands(first?)?);
             while !run.is_full() {
                 let Some(Some(next)) = entries.next().now_or_never() else { break };
-                run.push(next?);
+                run.push(self.with_commands(next?)?);
             }
             self.apply_run(run).await?;
             if !self.loaded.load(Ordering::Acquire) {

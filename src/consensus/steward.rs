@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
 use std::time::Duration;
 
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
 use tokio::time::{Instant, timeout};
@@ -29,12 +30,12 @@ use tombolo_core::{NodeId, ShardId};
 use tombolo_sabotage::Bug;
 use tombolo_tasks::Failure;
 
-use crate::ask_leader::{Leaders, NoAnswer};
+use crate::ask_leader::Leaders;
 use crate::balance::{FitNodes, hand_over};
 use crate::group::{Group, SILENCE_MAX};
 use crate::metrics::{CopyProgress, GroupMetrics};
 use crate::reads::has_majority;
-use crate::types::{Member, StoredMembership, run_blocking};
+use crate::types::{Member, StoredMembership, TypeConfig, run_blocking};
 
 /// The pauses when there is no step, when one has to wait, and after one. A new roster ends them.
 const IDLE_PAUSE: Duration = Duration::from_secs(1);
@@ -219,7 +220,7 @@ impl Steward {
                 tracing::info!(%shard, node, "a node begins to copy the shard");
                 let member = Member { region: self.region.clone() };
                 let added = raft.add_learner(node, member, false).await;
-                return added.map(|_| ()).map_err(|error| Wait::Failed(error.to_string()));
+                return added.map(|_| ()).map_err(refused);
             }
             Step::HandOver { successors, .. } => {
                 let (groups, limit) = (self.leaders.groups.all(), STEP_TIMEOUT / 2);
@@ -240,7 +241,7 @@ impl Steward {
         // A node keeps the catalog when it loses its vote.
         let keeps_learning = shard == self.catalog_shard;
         let changed = raft.change_membership_if(change, keeps_learning, [unchanged]).await;
-        changed.map_err(|error| Wait::Failed(error.to_string()))?;
+        changed.map_err(refused)?;
         // It would keep the whole store from freeing the space of dropped replicas.
         self.group.release_unused_snapshot();
         Ok(())
@@ -269,8 +270,6 @@ impl Steward {
         match self.leaders.ask(self.catalog_shard).await {
             Ok(answer) if roster.version < answer.placed_version => Err(Wait::OldRoster),
             Ok(_) => Ok(()),
-            // A region with such a node has no hosts.
-            Err(NoAnswer::EarlierRelease) if !roster.is_placed() => Ok(()),
             Err(_) => Err(Wait::NoCatalog),
         }
     }
@@ -346,6 +345,16 @@ impl Steward {
             return Err(Wait::NoMajority);
         }
         Ok(())
+    }
+}
+
+/// A new leader may change the members only after a majority has its first entry.
+fn refused(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Wait {
+    match error {
+        RaftError::APIError(ClientWriteError::ChangeMembershipError(
+            ChangeMembershipError::UncommittedLeaderLog(_),
+        )) => Wait::NoMajority,
+        error => Wait::Failed(error.to_string()),
     }
 }
 

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesOrdered};
 use futures::{FutureExt, Stream, StreamExt};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_net::{Multiplexer, Protocol, ServeLimits};
@@ -138,7 +138,7 @@ pub(super) struct Session<'c, S> {
     connection: &'c Connection,
     /// `None` after openraft has ended its requests for this session.
     input: Option<S>,
-    in_flight: FuturesOrdered<BoxFuture<'c, RpcResult<StreamAppendResult<TypeConfig>>>>,
+    in_flight: FuturesOrdered<BoxFuture<'c, RpcResult<AppendResult<TypeConfig>>>>,
     announcements: Announcements,
     has_response: bool,
     last_progress: Instant,
@@ -167,7 +167,7 @@ where
     }
 
     /// Returns the next response; `None` after openraft has ended its requests.
-    pub(super) async fn next(&mut self) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
+    pub(super) async fn next(&mut self) -> Option<RpcResult<AppendResult<TypeConfig>>> {
         loop {
             if self.input.is_none() && self.in_flight.is_empty() {
                 return None;
@@ -234,19 +234,17 @@ pub(super) fn append_to_wire(
     }
 }
 
-pub(super) fn append_result(
-    answer: pb::AppendResponse,
-) -> RpcResult<StreamAppendResult<TypeConfig>> {
+pub(super) fn append_result(answer: pb::AppendResponse) -> RpcResult<AppendResult<TypeConfig>> {
     Ok(match required(answer.result, "result")? {
         pb::append_response::Result::Matched(matched) => {
             let upto: Option<LogId> = matched.upto.map(log_id_from_wire);
             Ok(upto)
         }
         pb::append_response::Result::Conflict(at) => {
-            Err(StreamAppendError::Conflict(log_id_from_wire(at)))
+            Err(AppendError::Conflict { log_id: log_id_from_wire(at), hint: None })
         }
         pb::append_response::Result::HigherVote(vote) => {
-            Err(StreamAppendError::HigherVote(vote_from_wire(vote)))
+            Err(AppendError::HigherVote(vote_from_wire(vote)))
         }
     })
 }

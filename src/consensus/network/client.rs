@@ -20,9 +20,8 @@ use openraft::errors::{
 };
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::{Mutex, RwLock};
@@ -339,25 +338,10 @@ impl Transport {
         shard: ShardId,
         hole: Option<pb::Hole>,
     ) -> Result<pb::ReadLogResponse, Status> {
-        let read =
-            self.ask(node, shard, |mut peer, pb::GroupRequest { identity, group }| async move {
-                let request = pb::ReadLogRequest { identity: identity.clone(), group, hole };
-                match peer.read_log(request).await {
-                    Err(status) if status.code() == Code::Unimplemented => {}
-                    answer => return answer,
-                }
-                // An earlier release describes its log when it refuses a pre-vote, which changes nothing.
-                let (vote, last) = (Some(pb::Vote::default()), None);
-                let request =
-                    pb::VoteRequest { identity, group, vote, last, leadership_transfer: true };
-                Ok(peer.pre_vote(request).await?.map(|it| pb::ReadLogResponse {
-                    is_open: true,
-                    last: it.last,
-                    leader: it.vote.filter(|vote| vote.committed && vote.node == node),
-                    ..Default::default()
-                }))
-            });
-        read.await
+        self.ask(node, shard, |mut peer, pb::GroupRequest { identity, group }| async move {
+            peer.read_log(pb::ReadLogRequest { identity, group, hole }).await
+        })
+        .await
     }
 
     async fn ask<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
@@ -477,7 +461,7 @@ impl Connection {
         &self,
         request: AppendEntriesRequest<TypeConfig>,
         option: &RPCOption,
-    ) -> RpcResult<StreamAppendResult<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
         let limit = option.soft_ttl();
         let (vote, sent_at) = (request.vote, Instant::now());
         let timeout = || self.timeout(RPCTypes::AppendEntries, limit);
@@ -523,7 +507,7 @@ impl Connection {
         vote: &Vote,
         sent_at: Instant,
         answer: pb::AppendResponse,
-    ) -> RpcResult<StreamAppendResult<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
         if let Some(pb::append_response::Result::Matched(matched)) = &answer.result {
             self.is_awaited.store(matched.awaits_commits, Ordering::Relaxed);
             if let Some(lease) = &self.lease {
@@ -555,7 +539,7 @@ impl Connection {
     pub(super) async fn append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> RpcResult<StreamAppendResult<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
         self.check_room()?;
         let peer = self.transport.peer(self.target)?;
         let (vote, sent_at) = (request.vote, Instant::now());
@@ -587,7 +571,7 @@ impl Connection {
     async fn check_for_lost_entries(
         &self,
         vote: Option<Vote>,
-        answer: &RpcResult<StreamAppendResult<TypeConfig>>,
+        answer: &RpcResult<AppendResult<TypeConfig>>,
         option: &RPCOption,
     ) {
         let lost = {
@@ -597,10 +581,10 @@ impl Connection {
                     *acknowledged = (*acknowledged).max(*upto);
                     None
                 }
-                Ok(Err(StreamAppendError::Conflict(at))) => {
+                Ok(Err(AppendError::Conflict { log_id: at, .. })) => {
                     acknowledged.filter(|acknowledged| at.index <= acknowledged.index)
                 }
-                Ok(Err(StreamAppendError::HigherVote(_))) | Err(_) => None,
+                Ok(Err(AppendError::HigherVote(_))) | Err(_) => None,
             }
         };
         if let (Some(_), Some(vote)) = (lost, vote) {
@@ -632,7 +616,7 @@ impl Connection {
                     group,
                     vote: Some(vote_to_wire(&request.vote)),
                     last: request.last_log_id.as_ref().map(log_id_to_wire),
-                    leadership_transfer: request.leadership_transfer,
+                    leadership_transfer: request.leadership_transfer_from.is_some(),
                 };
                 let answer = if pre_vote {
                     client.pre_vote(request).await
@@ -655,19 +639,15 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        Ok(match self.heartbeat(request, &option).await? {
-            Ok(upto) => AppendEntriesResponse::PartialSuccess(upto),
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-        })
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        self.heartbeat(request, &option).await
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {

@@ -1,8 +1,8 @@
 //! Lets the late answer to a heartbeat count for the next one.
 //!
-//! openraft waits for an answer only until the next heartbeat is due, whatever the election timeout. If all
-//! answers took longer, the leader of an idle group would lose openraft's lease, and refuse the writes whose
-//! answers could renew it. So would each of its successors.
+//! openraft sends a heartbeat only when the previous one has ended. If each waited for its answer, and all
+//! answers took half an election timeout, the leader of an idle group would lose openraft's lease, and refuse
+//! the writes whose answers could renew it. So would each of its successors.
 //!
 //! openraft then takes the follower's contact for more recent than it is, by less than an election timeout.
 //! No read relies on that: [`crate::lease`] counts each answer from the time of its own request.

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use futures::{FutureExt, StreamExt, stream};
 use openraft::errors::RaftError;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
+    VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
 use tokio::sync::SemaphorePermit;
@@ -226,7 +226,9 @@ impl Server {
             vote_from_wire(required(request.vote, "vote")?),
             request.last.map(log_id_from_wire),
         );
-        vote.leadership_transfer = request.leadership_transfer;
+        // The message does not say which leader has requested the transfer. A delayed one cannot depose a later
+        // leader that serves reads, because the candidate lacks the first entry of that leader.
+        vote.leadership_transfer_from = request.leadership_transfer.then(|| replica.newest_vote());
         let answer: Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> =
             if pre_vote { raft.pre_vote(vote).await } else { raft.vote(vote).await };
         let answer = answer.map_err(stopped)?;
@@ -249,28 +251,19 @@ async fn append(
     is_heartbeat: bool,
 ) -> Result<pb::AppendResponse, Status> {
     // Before the core answers, because other appends can end the doubt.
-    let (claim, mut is_in_doubt) = (replica.claim().filter(|_| request.can_resend), false);
+    let claim = replica.claim();
     let mut request = append_request(request)?;
     replica.hide_commit_index(&mut request);
-    // The newest entry that this replica has acknowledged to the leader.
-    let previous = request.prev_log_id;
-    let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-    let answer = replica.raft().append_entries(request).await.map_err(stopped)?;
-    let result: StreamAppendResult<TypeConfig> = match answer {
-        AppendEntriesResponse::Success => Ok(last),
-        AppendEntriesResponse::PartialSuccess(upto) => Ok(upto),
-        AppendEntriesResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote)),
-        AppendEntriesResponse::Conflict => {
-            let at = previous.ok_or_else(|| Status::internal("conflict before the log"))?;
-            is_in_doubt = Some(at) <= claim;
-            if is_heartbeat && !is_in_doubt {
-                replica.report_lost(&at);
-                let text = "the replica has lost entries that it acknowledged";
-                return Err(Status::unavailable(text));
-            }
-            Err(StreamAppendError::Conflict(at))
+    let result = replica.raft().append_entries(request).await.map_err(stopped)?;
+    let mut is_in_doubt = false;
+    if let Err(AppendError::Conflict { log_id: at, .. }) = &result {
+        is_in_doubt = Some(*at) <= claim;
+        // A heartbeat names the newest entry that this replica has acknowledged to the leader.
+        if is_heartbeat && !is_in_doubt {
+            replica.report_lost(at);
+            return Err(Status::unavailable("the replica has lost entries that it acknowledged"));
         }
-    };
+    }
     Ok(pb::AppendResponse { result: Some(result_to_wire(result, replica)), is_in_doubt })
 }
 
@@ -497,7 +490,7 @@ fn append_request(request: pb::AppendRequest) -> Result<AppendEntriesRequest<Typ
 }
 
 fn result_to_wire(
-    result: StreamAppendResult<TypeConfig>,
+    result: AppendResult<TypeConfig>,
     replica: &Replica,
 ) -> pb::append_response::Result {
     match result {
@@ -506,10 +499,10 @@ fn result_to_wire(
             promise_ms: millis(replica.promise),
             awaits_commits: replica.commits.are_expected(),
         }),
-        Err(StreamAppendError::Conflict(at)) => {
+        Err(AppendError::Conflict { log_id: at, .. }) => {
             pb::append_response::Result::Conflict(log_id_to_wire(&at))
         }
-        Err(StreamAppendError::HigherVote(vote)) => {
+        Err(AppendError::HigherVote(vote)) => {
             pb::append_response::Result::HigherVote(vote_to_wire(&vote))
         }
     }

@@ -201,10 +201,38 @@ mod tests {
         }
     }
 
+    /// Some proxies send such frames. h2 tolerates only 100 others on a connection.
+    #[tokio::test]
+    async fn every_call_may_have_an_empty_frame_after_its_message() {
+        const END_OF_STREAM: u8 = 1;
+        let (caller, connection) = duplex(1 << 16);
+        let (_reporter, health) = tonic_health::server::health_reporter();
+        let incoming = stream::iter([Ok::<_, Infallible>(connection)]).chain(stream::pending());
+        tokio::spawn(server().add_service(health).serve_with_incoming(incoming));
+        let mut caller = BufReader::new(caller);
+        caller.write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()).await.unwrap();
+        // POST
+        let headers = b"\x83\x86\x04\x1c/grpc.health.v1.Health/Check";
+        for stream in (1..).step_by(2).take(300) {
+            let call = [
+                frame(HEADERS, 4, stream, headers),
+                frame(DATA, 0, stream, &[0; 5]),
+                frame(DATA, 0, stream, &[]),
+                frame(DATA, END_OF_STREAM, stream, &[]),
+            ];
+            caller.write_all(&call.concat()).await.unwrap();
+            let mut head = [u8::MAX; 9];
+            while head[3] != DATA {
+                caller.read_exact(&mut head).await.expect("the connection stays open");
+                caller.read_exact(&mut vec![0; usize::from(head[2])]).await.unwrap();
+            }
+        }
+    }
+
     #[tokio::test]
     async fn a_channel_keeps_its_connection_when_replies_arrive_for_cancelled_calls() {
-        // h2 remembers 50 cancelled calls, and by default tolerates replies to 1,024 others.
-        const CALLS: usize = 1100;
+        // h2 remembers 8,192 cancelled calls, and by default tolerates replies to 1,024 others.
+        const CALLS: usize = 9300;
         let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = port.local_addr().unwrap().to_string();
         let config = ChannelConfig { keep_alive_interval: None, ..ChannelConfig::default() };
