@@ -293,7 +293,7 @@ async fn a_restore_keeps_what_a_region_whose_clock_is_ahead_has_written_after_it
     cluster.command("eu", "erase ada -n people --no-wait").await.succeeds();
     set_clock(3_660_000);
     there.put("ada", "later").ack_regions(1).await.unwrap();
-    tombolo_testing::wait_until("us has the erasure", async || {
+    wait_until("us has the erasure", async || {
         !us.admin().erasures("people").await.unwrap().list().is_empty()
     })
     .await;
