@@ -68,6 +68,8 @@ pub enum UndoEvent {
     Job(u64, Phase),
     /// An undo or its cancellation has left a commit with these keys.
     Left(Vec<String>),
+    /// The same, because the times of their writes contradict each other about an erasure.
+    LeftForClocks(Vec<String>),
     /// Erasures do not overlap, and no key of one table has a prefix of the other.
     Erasing {
         prefix: String,
@@ -199,8 +201,11 @@ impl Checker {
                     report.count("cancelled_undos");
                 }
             }
+            UndoEvent::LeftForClocks(keys) if self.may_have_misdated_erasure(&keys) => {
+                report.count("keys_left_for_clocks");
+            }
             // No write builds on a commit of additions.
-            UndoEvent::Left(keys) => {
+            UndoEvent::Left(keys) | UndoEvent::LeftForClocks(keys) => {
                 report.add_finding(
                     FindingKind::NeedlessRefusal,
                     format!("an undo has left {keys:?}"),
@@ -234,6 +239,12 @@ impl Checker {
                 self.note_coverage(&read, report);
             }
         }
+    }
+
+    fn may_have_misdated_erasure(&self, keys: &[String]) -> bool {
+        let is_erased =
+            |key: &String| self.erasures.iter().any(|erasure| key.starts_with(&*erasure.prefix));
+        self.clock_error_ms > 0 && keys.iter().all(is_erased)
     }
 
     fn refuse(&self, statistic: &str, text: &str, ms: u64, report: &mut Report) {

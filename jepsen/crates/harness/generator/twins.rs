@@ -308,7 +308,7 @@ impl Actor<'_> {
             return Ok(());
         };
         let Some(left) = self.carry_out(archive, &plan, "apply").await? else { return Ok(()) };
-        let left = left.concat();
+        let left = Vec::from_iter(left.into_iter().flat_map(|group| group.keys));
         self.notes.push(format!("rule {rule}"));
         for (twins, (is_damaged, right)) in pairs.iter().zip(expected) {
             let key = &twins.keys[0];

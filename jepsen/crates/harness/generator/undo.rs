@@ -91,6 +91,12 @@ fn show(time: SystemTime) -> String {
     humantime::format_rfc3339_millis(time).to_string()
 }
 
+/// Keys that an undo has left together.
+pub(super) struct LeftGroup {
+    pub(super) keys: Vec<String>,
+    blames_clocks: bool,
+}
+
 impl<'a> Archive<'a> {
     pub(crate) fn new(cluster: &'a Cluster, recorder: &'a Recorder) -> anyhow::Result<Self> {
         let rng = &mut StdRng::seed_from_u64(cluster.plan.seed);
@@ -376,7 +382,10 @@ impl<'a> Actor<'a> {
             let _undoing = archive.undoing.lock().await;
             archive.record(&UndoEvent::Job(job, Phase::Changing));
             let Some(left) = self.carry_out(archive, &plan, step).await? else { return Ok(()) };
-            left.into_iter().for_each(|keys| archive.record(&UndoEvent::Left(keys)));
+            for LeftGroup { keys, blames_clocks } in left {
+                let event = if blames_clocks { UndoEvent::LeftForClocks } else { UndoEvent::Left };
+                archive.record(&event(keys));
+            }
             archive.record(&UndoEvent::Job(job, *phase));
             self.read_regions(archive, table).await;
         }
@@ -426,7 +435,7 @@ impl<'a> Actor<'a> {
         archive: &Archive<'_>,
         plan: &str,
         step: &str,
-    ) -> anyhow::Result<Option<Vec<Vec<String>>>> {
+    ) -> anyhow::Result<Option<Vec<LeftGroup>>> {
         let line = format!("undo {} --{step} {plan} --wait=20s -o json", archive.place);
         if self.rng.random_ratio(1, 4) {
             let lifetime = Duration::from_millis(self.rng.random_range(0..400));
@@ -439,11 +448,16 @@ impl<'a> Actor<'a> {
         if result["left"] != json!([]) {
             self.notes.push(format!("left {}", result["left"]));
         }
-        let keys_of = |group: &Value| {
+        let decode = |group: &Value| {
             let keys = group["keys"].as_array().into_iter().flatten();
-            keys.filter_map(|key| Some(key["key"].as_str()?.to_owned())).collect()
+            LeftGroup {
+                keys: keys.filter_map(|key| Some(key["key"].as_str()?.to_owned())).collect(),
+                blames_clocks: group["reason"]
+                    .as_str()
+                    .is_some_and(|text| text.starts_with("a clock was wrong")),
+            }
         };
-        Ok(Some(result["left"].as_array().into_iter().flatten().map(keys_of).collect()))
+        Ok(Some(result["left"].as_array().into_iter().flatten().map(decode).collect()))
     }
 
     /// Each write is repeated until it is acknowledged, so none can take effect after the undo.

@@ -52,7 +52,7 @@ impl Fates {
             let mut scan = Scan::default();
             while let Some(item) = sorted.next_of(&name)? {
                 if let Item::Event(event) = item {
-                    scan.add(event, plans);
+                    scan.add(&name.1, event, plans);
                 }
             }
             fates.keys.extend(
@@ -234,7 +234,7 @@ struct Scan {
 }
 
 impl Scan {
-    fn add(&mut self, event: Event, plans: &KnownPlans) {
+    fn add(&mut self, key: &[u8], event: Event, plans: &KnownPlans) {
         let (dot, seen) = (event.dot(), event.seen.meet(&self.relevant));
         if let Some(step) = plans.step_of(event.purpose) {
             self.relevant.add(dot);
@@ -250,6 +250,7 @@ impl Scan {
             event.purpose == Purpose::Upkeep && !contents.clone().any(Content::is_present);
         let builds = !seen.is_empty()
             && !is_erasure
+            && !event.has_only_erased_additions(key)
             && contents.any(|content| !matches!(content, Content::Count { .. }));
         let is_plain = event.commit.is_none() && event.plans.is_empty();
         if builds

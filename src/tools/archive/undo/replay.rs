@@ -68,6 +68,8 @@ pub(super) struct Replay {
     erased_writes: Vec<(Bytes, Dot, bool)>,
     /// The events that are [`EventErasure::Doubtful`], and that no erasure has deleted since.
     doubtful: Vec<Dot>,
+    /// The last addition of each actor that the archive has only as a deletion.
+    blank_additions: Vec<Dot>,
     /// The records as they are.
     actual: BTreeMap<Bytes, Record>,
     /// The siblings that the kept writes leave of each record, except for counters and documents.
@@ -157,6 +159,7 @@ impl Replay {
             unerased: Vec::new(),
             erased_writes: Vec::new(),
             doubtful: Vec::new(),
+            blank_additions: Vec::new(),
             actual: BTreeMap::new(),
             kept: BTreeMap::new(),
             counters: BTreeMap::new(),
@@ -193,7 +196,11 @@ impl Replay {
             && event.not_before <= erased + tombolo_backup::ERASURE_CALL_MS
         {
             let is_unerased = |dot: &Dot| {
-                self.unerased.iter().any(|first| first.actor == dot.actor && first.seq <= dot.seq)
+                self.doubtful.contains(dot)
+                    || self
+                        .unerased
+                        .iter()
+                        .any(|first| first.actor == dot.actor && first.seq <= dot.seq)
             };
             return match writes().flat_map(|write| &write.supersedes).any(is_unerased) {
                 true => EventErasure::WithCauses,
@@ -210,6 +217,19 @@ impl Replay {
         } else {
             EventErasure::Doubtful
         }
+    }
+
+    /// The amount of such an addition is unknown.
+    fn continues_blank_total(&self, event: &Event) -> bool {
+        event.writes.iter().any(|write| {
+            let Sibling { dot, content: Content::Count { count, .. }, .. } = &write.0.sibling
+            else {
+                return false;
+            };
+            self.blank_additions
+                .iter()
+                .any(|blank| blank.actor == dot.actor && count.since <= blank.seq)
+        })
     }
 
     /// The erased writes that are still in effect, because the erasure is running, or had ended before their clock got there.
@@ -283,7 +303,15 @@ impl Replay {
             .writes
             .iter()
             .all(|write| matches!(write.0.sibling.content, Content::Count { .. }));
-        let erasure = self.erasure_of(event, is_addition);
+        let is_blank = event.has_only_erased_additions(&self.key);
+        let erasure =
+            if is_blank { EventErasure::Alone } else { self.erasure_of(event, is_addition) };
+        if is_blank {
+            self.blank_additions.retain(|dot| dot.actor != event.dot().actor);
+            self.blank_additions.push(event.dot());
+        } else if erasure == EventErasure::None && self.continues_blank_total(event) {
+            return self.leave("a later addition continues a total that an erasure has removed");
+        }
         let is_erased = erasure != EventErasure::None;
         match erasure {
             EventErasure::None => self.note_unerased(event.dot()),

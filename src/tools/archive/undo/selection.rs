@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
 use tombolo_core::{
-    Change, Dot, HybridTime, Record, ShardId, VersionVector,
+    Change, Content, Dot, HybridTime, Record, ShardId, VersionVector,
     codec::{fields, variants},
     element::user_key,
+    element::{Element, Part},
     intent::{Intent, IntentKind},
     merkle::position_of,
     record::Delta,
@@ -53,6 +54,17 @@ fields!(Event { seen, made, not_before, purpose, plans, commit, is_in_backup, wr
 impl Event {
     pub(super) fn dot(&self) -> Dot {
         self.writes[0].0.sibling.dot
+    }
+
+    /// Whether an erasure had turned its additions to this user's key into deletions when the follower read them.
+    pub(super) fn has_only_erased_additions(&self, key: &[u8]) -> bool {
+        let is_share = |stored: &Bytes| {
+            *stored != key
+                && matches!(Element::from_key(stored), Some(Element { part: Part::Share(_), .. }))
+        };
+        let is_erased =
+            |write: &Delta| write.sibling.content == Content::Tombstone && is_share(&write.key);
+        self.purpose != Purpose::Upkeep && self.writes.iter().all(|write| is_erased(&write.0))
     }
 
     /// `None` if the change does not say what its request has asked for.

@@ -594,6 +594,51 @@ fn a_good_addition_stays_whose_clock_was_set_back_long_after_an_erasure() {
     assert_eq!(read(&world, 0, "a"), "[Counter(120)]");
 }
 
+/// As a follower reads them that is behind the erasure.
+fn erase_logged_additions(world: &mut World, key: &Bytes) {
+    for (.., change) in world.logs.iter_mut().flatten() {
+        let is_erased = |delta: &&tombolo_core::record::Delta| {
+            user_key(Rule::Counter, &delta.key) == key && delta.sibling.content.is_present()
+        };
+        let seqs = Vec::from_iter(
+            change.deltas.iter().filter(is_erased).map(|delta| delta.sibling.dot.seq),
+        );
+        change.erase(&seqs, tombolo_core::erasure::Erased::Values);
+    }
+}
+
+#[test]
+fn erased_additions_do_not_keep_the_other_key_of_their_commits_from_being_undone() {
+    let mut world = World::new(Rule::Counter);
+    for user in ["bad", "app", "bad"] {
+        let mut write = change(&world, user, "a", (&[], Action::Add(1)), None);
+        write.mutations.extend(change(&world, user, "b", (&[], Action::Add(1)), None).mutations);
+        world.write(0, &write);
+    }
+    world.erased = Some(world.now);
+    world.now += 10;
+    world.erase(0, &"a".into());
+    world.settle();
+    erase_logged_additions(&mut world, &"a".into());
+    let erased = |key: &[u8]| world.erased.filter(|_| key == b"a");
+    let (plans, target) = (plans(&[("bad", true)]), Target::open("unused").unwrap());
+    let findings =
+        Analysis::new(&mut data(&world), (&plans, 1), &erased, &target).unwrap().findings;
+    assert_eq!((findings.keys, findings.left.len()), (1, 0));
+}
+
+#[test]
+fn a_counter_is_listed_if_a_bad_addition_continues_a_total_that_the_archive_lacks() {
+    let mut world = World::new(Rule::Counter);
+    world.write(0, &change(&world, "app", "a", (&[], Action::Add(100)), None));
+    world.erased = Some(world.now);
+    erase_logged_additions(&mut world, &"a".into());
+    world.now += 10_000;
+    world.write(0, &change(&world, "bad", "a", (&[], Action::Add(5)), None));
+    let findings = analyse(&world, &plans(&[("bad", true)]), 1, None).findings;
+    assert_eq!((findings.keys, findings.left.len()), (0, 1));
+}
+
 #[test]
 fn the_erasure_of_one_key_of_a_commit_does_not_keep_the_other_from_being_undone() {
     let mut world = World::new(Rule::Lww);
