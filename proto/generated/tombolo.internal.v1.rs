@@ -591,6 +591,7 @@ pub mod raft_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -1065,6 +1066,7 @@ pub mod raft_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RaftServiceServer.
@@ -2054,10 +2056,11 @@ pub mod question_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Served on a node's Raft port, from release level 3 on.
+    /// Served on a node's Raft port.
     #[derive(Debug, Clone)]
     pub struct QuestionServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2165,7 +2168,7 @@ pub mod question_service_client {
                 );
             crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
-        /// The same for many small questions, whose answers come in any order. From release 0.5 on.
+        /// The same for many small questions, whose answers come in any order.
         pub async fn ask_many(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::AskManyRequest>,
@@ -2202,6 +2205,7 @@ pub mod question_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with QuestionServiceServer.
@@ -2221,13 +2225,13 @@ pub mod question_service_server {
             >
             + std::marker::Send
             + 'static;
-        /// The same for many small questions, whose answers come in any order. From release 0.5 on.
+        /// The same for many small questions, whose answers come in any order.
         async fn ask_many(
             &self,
             request: tonic::Request<tonic::Streaming<super::AskManyRequest>>,
         ) -> std::result::Result<tonic::Response<Self::AskManyStream>, tonic::Status>;
     }
-    /// Served on a node's Raft port, from release level 3 on.
+    /// Served on a node's Raft port.
     #[derive(Debug)]
     pub struct QuestionServiceServer<T> {
         inner: Arc<T>,
@@ -2446,7 +2450,7 @@ pub struct PinShardsRequest {
     /// By shard: the log index that its snapshot must include.
     #[prost(map = "uint32, uint64", tag = "3")]
     pub indexes: ::std::collections::HashMap<u32, u64>,
-    /// These two let a short scan do with one call, from release level 5 on. The host first answers this question
+    /// These two let a short scan do with one call. The host first answers this question
     /// `prepare_scan`, and returns these pages with the pins.
     #[prost(bytes = "bytes", tag = "4")]
     pub prepare: ::prost::bytes::Bytes,
@@ -2541,6 +2545,7 @@ pub mod pin_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -2685,6 +2690,7 @@ pub mod pin_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with PinServiceServer.
@@ -2926,6 +2932,7 @@ pub mod head_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -3048,6 +3055,7 @@ pub mod head_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with HeadServiceServer.
@@ -3275,8 +3283,8 @@ pub struct ReplaceHomeResponse {}
 pub struct ProbeRequest {
     #[prost(message, optional, tag = "1")]
     pub identity: ::core::option::Option<Identity>,
-    /// The caller's roster, for a receiver that has lost its data and does not know where to get it. From release
-    /// level 3 on, it is empty unless the receiver has asked for it with `needs_roster_after`.
+    /// The caller's roster, for a receiver that has lost its data and does not know where to get it. It is empty
+    /// unless the receiver has asked for it with `needs_roster_after`.
     #[prost(bytes = "bytes", tag = "2")]
     pub roster: ::prost::bytes::Bytes,
     /// The receiver delays its response until it uses this version of the roster, or for a few seconds.
@@ -3326,7 +3334,7 @@ pub struct ProbeResponse {
     /// The regions in the node's configuration; empty if the caller has them.
     #[prost(message, repeated, tag = "9")]
     pub regions: ::prost::alloc::vec::Vec<ClusterRegion>,
-    /// The release level with which the node's data directory was created; 0 for the first.
+    /// The newest release level at which the node lets its region begin.
     #[prost(uint32, tag = "10")]
     pub first_level: u32,
     /// The node's `NodeErasure` for each of `erased_namespaces`, once it knows them.
@@ -3335,7 +3343,6 @@ pub struct ProbeResponse {
     /// The node's `erasure::NodeReport` for each of `erasing_namespaces`.
     #[prost(message, repeated, tag = "26")]
     pub key_erasures: ::prost::alloc::vec::Vec<ErasureReport>,
-    /// Unset by earlier releases.
     #[prost(message, optional, tag = "13")]
     pub status: ::core::option::Option<NodeStatus>,
     /// Changes with `regions`; 0 if the node does not say.
@@ -3349,10 +3356,10 @@ pub struct ProbeResponse {
     pub encrypted_directory: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "17")]
     pub fence: ::core::option::Option<Fence>,
-    /// The Raft address with which the node has started; empty before release 0.6.
+    /// The Raft address with which the node has started.
     #[prost(string, tag = "18")]
     pub raft_address: ::prost::alloc::string::String,
-    /// The id of the node's data directory; empty before release 0.6.
+    /// The id of the node's data directory.
     #[prost(string, tag = "19")]
     pub directory: ::prost::alloc::string::String,
     /// How long the node has been running; 0 if it does not say.
@@ -3654,6 +3661,7 @@ pub mod node_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -3904,6 +3912,7 @@ pub mod node_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with NodeServiceServer.
@@ -4433,7 +4442,6 @@ pub struct LinkIdentity {
     /// As in `Fence`.
     #[prost(fixed64, repeated, tag = "21")]
     pub lost_directories: ::prost::alloc::vec::Vec<u64>,
-    /// Absent before release 0.6.
     #[prost(message, optional, tag = "22")]
     pub process: ::core::option::Option<LinkProcess>,
 }
@@ -4489,7 +4497,7 @@ pub struct LinkSplit {
     /// The numbers of the other regions that have prepared the link's shard.
     #[prost(uint32, repeated, tag = "4")]
     pub prepared_regions: ::prost::alloc::vec::Vec<u32>,
-    /// The whole decision, authenticated in the same way. Empty from release 0.4.
+    /// The whole decision, authenticated in the same way.
     #[prost(bytes = "bytes", tag = "5")]
     pub whole_decision: ::prost::bytes::Bytes,
 }
@@ -4699,7 +4707,7 @@ pub struct OpenResponse {
     /// The peer's region has regressed.
     #[prost(bool, tag = "30")]
     pub regressed: bool,
-    /// For a caller that is not active: the present namespaces. Releases before 0.4 send none.
+    /// For a caller that is not active: the present namespaces.
     #[prost(message, repeated, tag = "40")]
     pub namespaces: ::prost::alloc::vec::Vec<ListedNamespace>,
     /// If the shard has no links in the peer's region, any node responds, with only this and its identity.
@@ -4784,7 +4792,7 @@ pub struct Heartbeat {
     pub time: u64,
     /// The peer's own report, then those that the caller requested. Empty if the peer holds back every
     /// subscription, and only shows that the connection works.
-    /// From level 4 on, it is also empty once when the peer stops serving the namespace.
+    /// It is also empty once when the peer stops serving the namespace.
     #[prost(message, repeated, tag = "3")]
     pub reports: ::prost::alloc::vec::Vec<Report>,
     /// The release level of the peer's region; 0 is the first.
@@ -4792,7 +4800,7 @@ pub struct Heartbeat {
     pub level: u32,
     #[prost(message, optional, tag = "5")]
     pub stamp: ::core::option::Option<LinkStamp>,
-    /// The release level that all regions are known to have; 0 below level 3.
+    /// The release level that all regions are known to have.
     #[prost(uint32, tag = "6")]
     pub shared_level: u32,
     /// Whether someone waits for the caller to catch up in a namespace with a rate. Repeated every second.
@@ -4934,7 +4942,7 @@ pub struct RepairCut {
     /// The peer is handing the namespace over, and may lack writes that every holder has.
     #[prost(bool, tag = "7")]
     pub leaving: bool,
-    /// From release level 4 on: the writes of which the peer's records may have no trace.
+    /// The writes of which the peer's records may have no trace.
     #[prost(message, repeated, tag = "8")]
     pub forgotten: ::prost::alloc::vec::Vec<VectorEntry>,
     /// The peer has lost records of the namespace, and not regained them.
@@ -4997,11 +5005,11 @@ pub struct RepairRest {
     /// The checksum of the offers and ledger entries.
     #[prost(fixed64, tag = "3")]
     pub checksum: u64,
-    /// From release level 3 on: the failovers, and then the writes that may be late. Encoded by
+    /// The failovers, and then the writes that may be late. Encoded by
     /// `core::annex::AnnexEntry`, and included in the checksum.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub late: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// From release level 3 on: the id and the stored result of each request whose write the receiver lacks.
+    /// The id and the stored result of each request whose write the receiver lacks.
     /// Included in the checksum.
     #[prost(bytes = "bytes", repeated, tag = "8")]
     pub results: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
@@ -5050,6 +5058,7 @@ pub mod link_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -5253,6 +5262,7 @@ pub mod link_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with LinkServiceServer.
@@ -5975,6 +5985,7 @@ pub mod holder_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -6421,6 +6432,7 @@ pub mod holder_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with HolderServiceServer.
@@ -7465,6 +7477,7 @@ pub mod node_summary_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -7588,6 +7601,7 @@ pub mod node_summary_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with NodeSummaryServiceServer.
@@ -7772,6 +7786,7 @@ pub mod region_summary_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -7896,6 +7911,7 @@ pub mod region_summary_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RegionSummaryServiceServer.

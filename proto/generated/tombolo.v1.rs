@@ -498,7 +498,7 @@ pub struct ScanRequest {
     #[prost(bytes = "bytes", tag = "10")]
     pub session_token: ::prost::bytes::Bytes,
     /// Lists one level of a key tree. A key that has these bytes after `prefix` is cut after their first occurrence, and
-    /// each such common prefix is one result, with `is_prefix`. Nodes before release 0.5 ignore this field.
+    /// each such common prefix is one result, with `is_prefix`.
     #[prost(bytes = "bytes", tag = "11")]
     pub delimiter: ::prost::bytes::Bytes,
 }
@@ -627,7 +627,7 @@ pub struct PutRequest {
     #[prost(uint32, tag = "9")]
     pub ack_regions: u32,
     /// For writing back what was read: accepts a document, and keeps siblings, beyond the limits of one write,
-    /// as the concurrent writes of regions produce them. Has no effect below release level 3.
+    /// as the concurrent writes of regions produce them.
     #[prost(bool, tag = "30")]
     pub oversized: bool,
     /// The client by which `history` and `undo` know this write, instead of that of `request_id`. Zero names none.
@@ -712,9 +712,7 @@ pub struct Operation {
     pub action: ::core::option::Option<operation::Action>,
     /// The deadline of the elements that `counter_add`, `set_add`, `assign` or `enable` writes; by default, that
     /// of the namespace's policy. A counter keeps the first deadline that it gets. With `merge_patch`, the new
-    /// deadline of the whole document, which otherwise keeps its own. Documents, and namespaces without a policy,
-    /// need release level 3. Servers below release level 2 may ignore it, so check
-    /// `GetClusterResponse.level` first.
+    /// deadline of the whole document, which otherwise keeps its own.
     #[prost(oneof = "operation::Expiration", tags = "12, 13")]
     pub expiration: ::core::option::Option<operation::Expiration>,
 }
@@ -751,15 +749,13 @@ pub mod operation {
         #[prost(bytes, tag = "15")]
         MergePatch(::prost::bytes::Bytes),
         /// Gives a counter the deadline in `expiration`, and keeps its sum. Fails with reason TYPE_MISMATCH if there is
-        /// no counter. Needs release level 3.
+        /// no counter.
         #[prost(message, tag = "16")]
         CounterTouch(super::Touch),
     }
     /// The deadline of the elements that `counter_add`, `set_add`, `assign` or `enable` writes; by default, that
     /// of the namespace's policy. A counter keeps the first deadline that it gets. With `merge_patch`, the new
-    /// deadline of the whole document, which otherwise keeps its own. Documents, and namespaces without a policy,
-    /// need release level 3. Servers below release level 2 may ignore it, so check
-    /// `GetClusterResponse.level` first.
+    /// deadline of the whole document, which otherwise keeps its own.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Expiration {
         #[prost(message, tag = "12")]
@@ -860,8 +856,8 @@ pub mod check {
         #[prost(message, tag = "7")]
         ReplacesInPlace(super::Dot),
         /// `key` is a prefix with a whole hash tag, and at most so many of its keys have a value. Together with a check
-        /// `context_current` for each key of a scan, it fails after any change of what the scan has returned. Needs release
-        /// level 5, and the rule `lww`, `siblings` or `json`.
+        /// `context_current` for each key of a scan, it fails after any change of what the scan has returned. Needs
+        /// the rule `lww`, `siblings` or `json`.
         #[prost(message, tag = "8")]
         KeysAtMost(super::KeysAtMost),
     }
@@ -928,8 +924,7 @@ pub struct Touch {}
 pub struct CommitRequest {
     #[prost(string, tag = "1")]
     pub namespace: ::prost::alloc::string::String,
-    /// At most 1,024 checks and 128 writes; below release level 5, 128 in total. Their keys need one shard below release
-    /// level 4, for bounded counters, and with `replaces_in_place`.
+    /// At most 1,024 checks and 128 writes. Their keys need one shard for bounded counters, and with `replaces_in_place`.
     #[prost(message, repeated, tag = "2")]
     pub checks: ::prost::alloc::vec::Vec<Check>,
     #[prost(message, repeated, tag = "3")]
@@ -998,7 +993,7 @@ pub struct CommitResponse {
     pub results: ::prost::alloc::vec::Vec<WriteResult>,
     #[prost(message, optional, tag = "5")]
     pub revision: ::core::option::Option<Revision>,
-    /// After a failed check of an `attempt`, from release 0.5 on. Begin the next attempt without a pause, and pass this.
+    /// After a failed check of an `attempt`. Begin the next attempt without a pause, and pass this.
     #[prost(bytes = "bytes", tag = "6")]
     pub turn: ::prost::bytes::Bytes,
     /// An older transaction still has the turn. Send the same commit again without a pause, with the same request id and
@@ -1119,6 +1114,7 @@ pub mod kv_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -1388,7 +1384,7 @@ pub mod kv_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Gives a value or a counter a new time to live. It never overwrites a write or undoes a deletion in this region.
-        /// Needs grants to read and write the key, and release 0.5. It has no request id, because a repeat does no harm.
+        /// Needs grants to read and write the key. It has no request id, because a repeat does no harm.
         pub async fn touch(
             &mut self,
             request: impl tonic::IntoRequest<super::TouchRequest>,
@@ -1498,6 +1494,7 @@ pub mod kv_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with KvServiceServer.
@@ -1563,7 +1560,7 @@ pub mod kv_service_server {
             request: tonic::Request<super::CommitRequest>,
         ) -> std::result::Result<tonic::Response<super::CommitResponse>, tonic::Status>;
         /// Gives a value or a counter a new time to live. It never overwrites a write or undoes a deletion in this region.
-        /// Needs grants to read and write the key, and release 0.5. It has no request id, because a repeat does no harm.
+        /// Needs grants to read and write the key. It has no request id, because a repeat does no harm.
         async fn touch(
             &self,
             request: tonic::Request<super::TouchRequest>,
@@ -2294,7 +2291,7 @@ pub struct WatchRequest {
     #[prost(bool, tag = "11")]
     pub linearizable: bool,
     /// When a shard splits, its changes continue in the children, without a snapshot. The client must store the shard
-    /// with each key, and must not keep one copy for each shard. Ignored below release level 4.
+    /// with each key, and must not keep one copy for each shard.
     #[prost(bool, tag = "12")]
     pub continue_at_splits: bool,
     /// The start of the stream. By default, it contains only new changes.
@@ -2699,6 +2696,7 @@ pub mod watch_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -2846,6 +2844,7 @@ pub mod watch_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with WatchServiceServer.
@@ -3118,7 +3117,7 @@ pub struct GetClusterResponse {
     /// As in Region.
     #[prost(uint32, tag = "11")]
     pub incarnation: u32,
-    /// One for each position, in order. Empty below release level 3, where every node has every shard.
+    /// One for each position, in order. Empty in the first seconds of a region, when every node has every shard.
     #[prost(message, repeated, tag = "12")]
     pub hosts: ::prost::alloc::vec::Vec<ShardHosts>,
     /// The number of shards when the cluster was created: the setting `shards`. 0 from releases that cannot split.
@@ -3188,7 +3187,7 @@ pub struct Node {
     #[prost(bool, tag = "15")]
     pub other_cluster_key: bool,
     /// Whether requests need grants there. If not, everyone who reaches it may read and change everything. Unset if it did
-    /// not respond, or has an older version.
+    /// not respond.
     #[prost(bool, optional, tag = "16")]
     pub access_control: ::core::option::Option<bool>,
     /// Why it cannot load its changed certificate files. It continues to use the previous ones.
@@ -3200,7 +3199,7 @@ pub struct Node {
     /// Whether an operator has removed it, and its replicas are still moving away.
     #[prost(bool, tag = "19")]
     pub leaving: bool,
-    /// Unset if it did not respond, or has an older version. A caller without the grant `observe` gets only `encrypted`.
+    /// Unset if it did not respond. A caller without the grant `observe` gets only `encrypted`.
     #[prost(message, optional, tag = "20")]
     pub encryption: ::core::option::Option<NodeEncryption>,
     /// The names of its background tasks that keep failing. ListTasks has their errors.
@@ -3403,7 +3402,7 @@ pub struct GetPlacementRequest {}
 /// The view of the contacted node, which may be some seconds old.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetPlacementResponse {
-    /// False below release level 3, and in the first seconds of a region. Every node then hosts every shard.
+    /// False in the first seconds of a region. Every node then hosts every shard.
     #[prost(bool, tag = "1")]
     pub placed: bool,
     /// How many nodes should host each shard; 0 unless `placed`.
@@ -3666,7 +3665,7 @@ pub struct RenewDataKeysResponse {
 pub struct NodeKeyChange {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// The state afterwards. Unset if the node did not respond, or has an older version.
+    /// The state afterwards. Unset if the node did not respond.
     #[prost(message, optional, tag = "2")]
     pub encryption: ::core::option::Option<NodeEncryption>,
     /// Why the node has not confirmed the change; empty if it has, or is not encrypted.
@@ -3826,6 +3825,7 @@ pub mod cluster_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -4139,7 +4139,7 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "GetPlacement"));
             crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
-        /// Sets the number of replicas, or pauses or resumes automatic moves. Needs release level 3.
+        /// Sets the number of replicas, or pauses or resumes automatic moves.
         pub async fn update_placement(
             &mut self,
             request: impl tonic::IntoRequest<super::UpdatePlacementRequest>,
@@ -4245,11 +4245,11 @@ pub mod cluster_service_client {
             crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Begins to split the shards of all regions, which never merge again; GetSplit shows the progress. Fails unless all
-        /// regions that are not fenced have release level 3, are active, and have finished their policy changes, or if a node
+        /// regions that are not fenced are active and have finished their policy changes, or if a node
         /// of this region lacks room. Safe to repeat.
         ///
         /// A watcher may then get an event again under the id of another shard, and gets a snapshot unless it has set
-        /// `continue_at_splits`. Below release level 4, a commit whose keys share no hash tag may be refused afterwards.
+        /// `continue_at_splits`.
         pub async fn split_shards(
             &mut self,
             request: impl tonic::IntoRequest<super::SplitShardsRequest>,
@@ -4364,6 +4364,7 @@ pub mod cluster_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ClusterServiceServer.
@@ -4442,7 +4443,7 @@ pub mod cluster_service_server {
             tonic::Response<super::GetPlacementResponse>,
             tonic::Status,
         >;
-        /// Sets the number of replicas, or pauses or resumes automatic moves. Needs release level 3.
+        /// Sets the number of replicas, or pauses or resumes automatic moves.
         async fn update_placement(
             &self,
             request: tonic::Request<super::UpdatePlacementRequest>,
@@ -4480,11 +4481,11 @@ pub mod cluster_service_server {
             tonic::Status,
         >;
         /// Begins to split the shards of all regions, which never merge again; GetSplit shows the progress. Fails unless all
-        /// regions that are not fenced have release level 3, are active, and have finished their policy changes, or if a node
+        /// regions that are not fenced are active and have finished their policy changes, or if a node
         /// of this region lacks room. Safe to repeat.
         ///
         /// A watcher may then get an event again under the id of another shard, and gets a snapshot unless it has set
-        /// `continue_at_splits`. Below release level 4, a commit whose keys share no hash tag may be refused afterwards.
+        /// `continue_at_splits`.
         async fn split_shards(
             &self,
             request: tonic::Request<super::SplitShardsRequest>,
@@ -5411,7 +5412,7 @@ pub mod cluster_service_server {
 pub struct PinRegionRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PinRegionResponse {
-    /// One for each shard with users' keys. None below release level 4, which has no commits over several shards.
+    /// One for each shard with users' keys.
     #[prost(message, repeated, tag = "1")]
     pub pins: ::prost::alloc::vec::Vec<ShardPin>,
     /// The regions of whose commits the pins may have only parts, because the other parts have not arrived.
@@ -5698,7 +5699,7 @@ pub struct ImportShardResponse {
     /// The shard does not need this namespace: it has its writes already, or gets them from other regions.
     #[prost(bool, tag = "3")]
     pub skipped: bool,
-    /// The release level of the region; 0 from servers that know no policies.
+    /// The release level of the region.
     #[prost(uint32, tag = "4")]
     pub level: u32,
     /// This is the catalog's shard, and it has split. Other shards that have split fail with SHARD_SPLIT. No shard
@@ -5721,7 +5722,7 @@ pub mod record_backup_request {
         Verified(super::VerifiedBackup),
         #[prost(message, tag = "3")]
         Failed(super::FailedBackup),
-        /// Needs release level 5. Without a place, the region no longer expects such reports.
+        /// Without a place, the region no longer expects such reports.
         #[prost(message, tag = "4")]
         Continuous(super::ContinuousBackup),
     }
@@ -5799,6 +5800,7 @@ pub mod backup_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -5959,7 +5961,7 @@ pub mod backup_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.BackupService", "ExportShard"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Returns the next entries of a shard's change log, causes before effects. Needs release level 5. The region keeps
+        /// Returns the next entries of a shard's change log, causes before effects. The region keeps
         /// nothing for the caller: if the log does not continue a cursor, the call fails with CHANGES_MISSING.
         pub async fn export_changes(
             &mut self,
@@ -6047,6 +6049,7 @@ pub mod backup_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with BackupServiceServer.
@@ -6083,7 +6086,7 @@ pub mod backup_service_server {
             tonic::Response<Self::ExportShardStream>,
             tonic::Status,
         >;
-        /// Returns the next entries of a shard's change log, causes before effects. Needs release level 5. The region keeps
+        /// Returns the next entries of a shard's change log, causes before effects. The region keeps
         /// nothing for the caller: if the log does not continue a cursor, the call fails with CHANGES_MISSING.
         async fn export_changes(
             &self,
@@ -6686,19 +6689,6 @@ pub struct ListLinksResponse {
     /// What the nodes of this region have seen of other regions.
     #[prost(message, repeated, tag = "3")]
     pub regions: ::prost::alloc::vec::Vec<SeenRegion>,
-    /// Deprecated: use `regions`. Those of them whose clocks are ahead, or were.
-    #[prost(message, repeated, tag = "4")]
-    pub clocks: ::prost::alloc::vec::Vec<RegionClock>,
-}
-/// Deprecated: SeenRegion has the same fields.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RegionClock {
-    #[prost(string, tag = "1")]
-    pub region: ::prost::alloc::string::String,
-    #[prost(double, tag = "2")]
-    pub clock_ahead_seconds: f64,
-    #[prost(uint64, tag = "3")]
-    pub clock_rejected_changes: u64,
 }
 /// What the nodes of this region have seen of another one.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7324,8 +7314,7 @@ pub enum DifferenceCause {
     Unspecified = 0,
     /// One region has not yet applied a write of the key. This is normal.
     InFlight = 1,
-    /// It cannot be told yet: this region lags and the other one may have deleted the key, a repair is being merged, or the
-    /// shard's leader runs an earlier release.
+    /// It cannot be told yet: this region lags and the other one may have deleted the key, or a repair is being merged.
     Undecided = 2,
     /// Both regions have applied the same writes of the key, and hold different data.
     Damage = 3,
@@ -7362,6 +7351,7 @@ pub mod region_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -7829,7 +7819,7 @@ pub mod region_service_client {
             crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Makes the contacted region the catalog's home, whatever `catalog.home` says. Returns when it has all changes of
-        /// the former home. Needs release level 3. Safe to repeat.
+        /// the former home. Safe to repeat.
         pub async fn move_catalog(
             &mut self,
             request: impl tonic::IntoRequest<super::MoveCatalogRequest>,
@@ -8023,6 +8013,7 @@ pub mod region_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RegionServiceServer.
@@ -8154,7 +8145,7 @@ pub mod region_service_server {
             tonic::Status,
         >;
         /// Makes the contacted region the catalog's home, whatever `catalog.home` says. Returns when it has all changes of
-        /// the former home. Needs release level 3. Safe to repeat.
+        /// the former home. Safe to repeat.
         async fn move_catalog(
             &self,
             request: tonic::Request<super::MoveCatalogRequest>,
@@ -9506,10 +9497,9 @@ pub struct RegionReport {
     /// Keys with several values, which wait for someone to settle them.
     #[prost(uint64, tag = "15")]
     pub open_conflicts: u64,
-    /// Only with `include_nodes`. Absent in the reports of earlier releases.
+    /// Only with `include_nodes`.
     #[prost(message, optional, tag = "16")]
     pub placement: ::core::option::Option<GetPlacementResponse>,
-    /// Absent in the reports of earlier releases.
     #[prost(message, optional, tag = "17")]
     pub split: ::core::option::Option<SplitProgress>,
 }
@@ -9550,7 +9540,7 @@ pub struct NodeOverview {
     /// The number of shards that it leads.
     #[prost(uint32, tag = "2")]
     pub shards_led: u32,
-    /// The space that it may still use. Absent if it did not respond, or has an older version.
+    /// The space that it may still use. Absent if it did not respond.
     #[prost(uint64, optional, tag = "3")]
     pub disk_free_bytes: ::core::option::Option<u64>,
     /// The start of its process. Absent in the same cases.
@@ -9846,6 +9836,7 @@ pub mod overview_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -9993,6 +9984,7 @@ pub mod overview_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with OverviewServiceServer.
@@ -10225,7 +10217,6 @@ pub mod overview_service_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// Needs release level 2 in all regions. Earlier servers ignore it.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NamespacePolicy {
     /// Required, so that an omission cannot add holders.
@@ -10267,11 +10258,11 @@ pub struct NamespacePolicy {
     /// A WebAssembly module that merges the siblings of a key.
     #[prost(message, optional, tag = "12")]
     pub merge: ::core::option::Option<Attachment>,
-    /// Whether every node of every holder must encrypt its files. Needs release level 3, and names in `regions`.
+    /// Whether every node of every holder must encrypt its files. Needs names in `regions`.
     /// An update of the whole policy that omits it keeps the present value. Responses have it only if it is true.
     #[prost(bool, optional, tag = "13")]
     pub require_encryption: ::core::option::Option<bool>,
-    /// Needs release level 5, and RULE_LWW, RULE_SIBLINGS or RULE_JSON. An update of the whole policy that omits it keeps the present
+    /// Needs RULE_LWW, RULE_SIBLINGS or RULE_JSON. An update of the whole policy that omits it keeps the present
     /// indexes. Responses have it only if there are some.
     #[prost(message, optional, tag = "14")]
     pub indexes: ::core::option::Option<Indexes>,
@@ -10364,8 +10355,8 @@ pub struct ReplicationSchedule {
     /// The time between two transfers. Without it, changes are sent as they are written.
     #[prost(message, optional, tag = "3")]
     pub interval: ::core::option::Option<::prost_types::Duration>,
-    /// A shard refuses writes with LAG_EXCEEDED while it has a write of this age that no other holder has. Needs release
-    /// level 5. An update of the whole policy or schedule that omits it keeps the present value; 0 removes it.
+    /// A shard refuses writes with LAG_EXCEEDED while it has a write of this age that no other holder has.
+    /// An update of the whole policy or schedule that omits it keeps the present value; 0 removes it.
     #[prost(message, optional, tag = "4")]
     pub max_lag: ::core::option::Option<::prost_types::Duration>,
 }
@@ -11060,7 +11051,7 @@ pub struct GetSealingKeysRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetSealingKeysResponse {
-    /// That of this region, and those of the other holders that have answered. None below release level 3.
+    /// That of this region, and those of the other holders that have answered.
     #[prost(message, repeated, tag = "1")]
     pub keys: ::prost::alloc::vec::Vec<SealingKey>,
 }
@@ -11135,9 +11126,9 @@ pub enum Rule {
     Flag = 6,
     Max = 7,
     Min = 8,
-    /// A counter that never falls below zero, even during a partition. Needs release level 2.
+    /// A counter that never falls below zero, even during a partition.
     Bounded = 9,
-    /// JSON documents, which are put and read as text, and merge field by field. Needs release level 2.
+    /// JSON documents, which are put and read as text, and merge field by field.
     Json = 10,
 }
 impl Rule {
@@ -11236,6 +11227,7 @@ pub mod namespace_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -11676,6 +11668,7 @@ pub mod namespace_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with NamespaceServiceServer.
@@ -12640,7 +12633,7 @@ pub struct RestoreConflictResponse {
     pub hybrid_time: u64,
     #[prost(message, optional, tag = "6")]
     pub revision: ::core::option::Option<Revision>,
-    /// The entry's new mark. Absent if it could not be stored, for example below release level 2; the write
+    /// The entry's new mark. Absent if it could not be stored; the write
     /// stands anyway.
     #[prost(message, optional, tag = "7")]
     pub review: ::core::option::Option<ConflictReview>,
@@ -13000,6 +12993,7 @@ pub mod conflict_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -13165,7 +13159,7 @@ pub mod conflict_service_client {
             crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Marks an entry of the ledger as reviewed, or removes the mark. The key and the dropped value stay as they
-        /// are. Needs release level 2. From level 3 on, the other holders copy the mark.
+        /// are. The other holders copy the mark.
         pub async fn review_conflict(
             &mut self,
             request: impl tonic::IntoRequest<super::ReviewConflictRequest>,
@@ -13307,6 +13301,7 @@ pub mod conflict_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ConflictServiceServer.
@@ -13338,7 +13333,7 @@ pub mod conflict_service_server {
             tonic::Status,
         >;
         /// Marks an entry of the ledger as reviewed, or removes the mark. The key and the dropped value stay as they
-        /// are. Needs release level 2. From level 3 on, the other holders copy the mark.
+        /// are. The other holders copy the mark.
         async fn review_conflict(
             &self,
             request: tonic::Request<super::ReviewConflictRequest>,
@@ -14187,6 +14182,7 @@ pub mod access_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -14577,6 +14573,7 @@ pub mod access_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AccessServiceServer.
@@ -15427,7 +15424,7 @@ pub struct HistoryWrite {
     /// The element of a typed value that was written. Absent in untyped namespaces.
     #[prost(message, optional, tag = "17")]
     pub element: ::core::option::Option<Element>,
-    /// Absent if the change log no longer has the write, and below release level 5.
+    /// Absent if the change log no longer has the write, or if a release before 0.6 has made it.
     #[prost(message, optional, tag = "18")]
     pub stamp: ::core::option::Option<Stamp>,
     /// `value`, and the entry of a set in `element`, are left out: the value has expired, or it was replaced or deleted,
@@ -15552,6 +15549,7 @@ pub mod history_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -15673,6 +15671,7 @@ pub mod history_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with HistoryServiceServer.
@@ -15884,6 +15883,7 @@ pub mod debug_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -16004,6 +16004,7 @@ pub mod debug_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with DebugServiceServer.
@@ -16573,6 +16574,7 @@ pub mod activity_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -16796,6 +16798,7 @@ pub mod activity_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ActivityServiceServer.
@@ -17400,6 +17403,7 @@ pub mod erasure_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -17488,7 +17492,7 @@ pub mod erasure_service_client {
         /// other regions have written to the keys until now. Later writes are kept. Safe to repeat.
         ///
         /// It also erases the keys in the copies of the namespace that restores have created. It needs the grant to write the
-        /// keys in all of them, and release level 5 in all regions.
+        /// keys in all of them.
         pub async fn erase(
             &mut self,
             request: impl tonic::IntoRequest<super::EraseRequest>,
@@ -17570,6 +17574,7 @@ pub mod erasure_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ErasureServiceServer.
@@ -17579,7 +17584,7 @@ pub mod erasure_service_server {
         /// other regions have written to the keys until now. Later writes are kept. Safe to repeat.
         ///
         /// It also erases the keys in the copies of the namespace that restores have created. It needs the grant to write the
-        /// keys in all of them, and release level 5 in all regions.
+        /// keys in all of them.
         async fn erase(
             &self,
             request: tonic::Request<super::EraseRequest>,
