@@ -150,7 +150,7 @@ mod tests {
                 renewal_problem: problem.to_owned(),
                 ..Default::default()
             };
-            NodeKeys::new(1, Some(keys), true).progress()
+            NodeKeys::new(1, Some(keys)).progress()
         };
         assert_eq!(progress([0, 0], "", ""), "node 1: 0% rewritten");
         assert_eq!(progress([3, 1], "a split", ""), "node 1: 25% rewritten, waiting: a split");
