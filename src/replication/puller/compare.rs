@@ -33,7 +33,7 @@ impl Puller {
             }
         };
         // Cancellation safe: every proposal can be repeated.
-        shutdown.run_until_cancelled(compare).await;
+        Box::pin(shutdown.run_until_cancelled(compare)).await;
     }
 
     async fn compare_with_any_node(&self) -> bool {

@@ -300,7 +300,7 @@ methods! {
     "tombolo.v1.ClusterService" {
         GetCluster Admin Never caller EveryNode(GetClusterRequest -> GetClusterResponse),
         ListNodes Admin Never observe,
-        ListShards Admin Never observe EveryNode(ListShardsRequest -> ListShardsResponse),
+        ListShards Admin Never observe,
         Compact Admin Always operate EveryNode(CompactRequest -> CompactResponse),
         ReloadMasterKey Admin Always operate EveryNode(ReloadMasterKeyRequest -> ReloadMasterKeyResponse),
         RenewDataKeys Admin Always operate EveryNode(RenewDataKeysRequest -> RenewDataKeysResponse),

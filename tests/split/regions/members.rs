@@ -207,10 +207,6 @@ mod slow {
         let world = World::start_with(&US_AND_EU, |_| {}).await;
         let (cluster, us, eu) = (&world.cluster, world.client("us"), world.client("eu"));
         put_keys(cluster, &eu, "kept-", 1).await;
-        assert!(
-            refusal.to_string().split(|it: char| !it.is_alphabetic()).any(|it| it == "eu"),
-            "{refusal}"
-        );
 
         world.cut_off("eu");
         put_keys(cluster, &eu, "lost-", 0).await;

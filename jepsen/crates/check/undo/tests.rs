@@ -230,8 +230,8 @@ fn an_undo_may_blame_clocks_only_for_an_erased_key_and_after_a_wrong_clock() {
         story.then(events).then([left]).ends_with(&[1, 2]).contains(&NeedlessRefusal)
     };
     let erasing = || UndoEvent::Erasing { prefix: String::new(), region: "us".into() };
-    assert!(is_needless(vec![erasing()]) && is_needless(vec![UndoEvent::WrongClock(1000)]));
-    assert!(!is_needless(vec![erasing(), UndoEvent::WrongClock(1000)]));
+    assert!(is_needless(vec![erasing()]) && is_needless(vec![WrongClock(1000)]));
+    assert!(!is_needless(vec![erasing(), WrongClock(1000)]));
 }
 
 #[test]

@@ -204,7 +204,7 @@ impl LockCommit<'_> {
 
     /// The other regions that must apply the write.
     async fn majority(&self) -> Result<Majority, Status> {
-        let Self { namespace, shard, lock, call, .. } = *self;
+        let Self { namespace, shard, lock, .. } = *self;
         if !lock.is_global() {
             return Ok(Majority::default());
         }
