@@ -29,7 +29,7 @@ use crate::{
     files::Files,
     layout::{self, Kind, Meta, PREFIX_BYTES},
     seal::StoredSeal,
-    shard::{decode_applied, decode_membership, decode_meta},
+    shard::{decode_membership, decode_meta},
     snapshot_chunk::read_chunk,
     snapshot_progress::Progress,
 };

@@ -43,7 +43,6 @@ const RECORDED_HOST: &str = "127.77.0.1";
 #[derive(Clone, Copy)]
 pub(super) struct Listed {
     pub(super) name: &'static str,
-    pub(super) format: u32,
     pub(super) level: u32,
 }
 
@@ -51,9 +50,7 @@ impl Listed {
     pub(super) fn all() -> impl Iterator<Item = Self> {
         let rows = include_str!("../releases.txt").lines().filter(|it| !it.starts_with('#'));
         rows.map(|row| match row.split_whitespace().collect::<Vec<_>>()[..] {
-            [name, _commit, format, level] => {
-                Self { name, format: format.parse().unwrap(), level: level.parse().unwrap() }
-            }
+            [name, _commit, _format, level] => Self { name, level: level.parse().unwrap() },
             _ => panic!("a row needs a name, a commit, a format and a level: {row}"),
         })
     }
