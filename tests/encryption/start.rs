@@ -28,11 +28,23 @@ fn on(dir: &Path, line: &str) -> Invocation {
     tombolo(line).arg("--data-dir").arg(dir)
 }
 
+/// For a problem that can end without a change of the configuration or the directory.
 #[track_caller]
 fn refuses(dir: &Path, arguments: &[&str], problem: &str) {
+    fails_with(2, dir, arguments, problem);
+}
+
+#[track_caller]
+fn refuses_for_good(dir: &Path, arguments: &[&str], problem: &str) {
+    fails_with(78, dir, arguments, problem);
+}
+
+#[track_caller]
+fn fails_with(server_code: i32, dir: &Path, arguments: &[&str], problem: &str) {
     let (before, ports) = (state(dir), server_ports());
     for line in ["config check", "server", &format!("server --join={ports}")] {
-        on(dir, line).arg(format!("--listen={ports}")).args(arguments).run().fails(2, problem);
+        let code = if line == "config check" { 2 } else { server_code };
+        on(dir, line).arg(format!("--listen={ports}")).args(arguments).run().fails(code, problem);
     }
     assert_eq!(state(dir), before);
 }
@@ -50,15 +62,15 @@ fn a_first_start_with_an_unusable_key_creates_nothing() {
 
     refuses(dir, &[&file("missing")], "missing: No such file");
     refuses(dir, &[&file("")], "not a regular file");
-    refuses(dir, &[&file("node/key")], "inside data_dir");
-    refuses(dir, &[&key, "--set=storage.key_command=true"], "keep only one");
+    refuses_for_good(dir, &[&file("node/key")], "inside data_dir");
+    refuses_for_good(dir, &[&key, "--set=storage.key_command=true"], "keep only one");
     refuses(dir, &["--set=storage.key_command=exit 3"], "command failed: exit status: 3");
     refuses(dir, &["--set=storage.key_command=printf %064d $$"], "differs each time");
 
     fs::create_dir_all(dir.join("raft")).unwrap();
     on(dir, "config check").arg(&key).run().succeeds();
     fs::write(dir.join("raft/lock"), "").unwrap();
-    refuses(dir, &[&key], "only an empty data directory can become encrypted");
+    refuses_for_good(dir, &[&key], "only an empty data directory can become encrypted");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,7 +83,11 @@ async fn only_its_own_key_and_keyring_open_a_directory() {
     server.process.end_with(Signal::TERM).await.succeeds();
     let (key, file) = (key_argument(dir), server.key_file());
 
-    refuses(dir, &[], &format!("needs the master key {}: set", file.current_id().unwrap()));
+    refuses_for_good(
+        dir,
+        &[],
+        &format!("needs the master key {}: set", file.current_id().unwrap()),
+    );
     let absent = format!("--set=storage.key_file={}", home.path().join("absent").display());
     refuses(dir, &[&absent], &format!("needs the master key {}", file.current_id().unwrap()));
     refuses(dir, &[&key_argument(other)], "does not belong to this data directory");
@@ -82,7 +98,7 @@ async fn only_its_own_key_and_keyring_open_a_directory() {
     refuses(dir, &[], "both copies of the keyring");
     refuses(dir, &[&key], "both copies of the keyring");
     create_keyring(dir, &file);
-    refuses(dir, &[&key], "that of another directory");
+    refuses_for_good(dir, &[&key], "that of another directory");
 
     fs::rename(other, dir.join("keyring")).unwrap();
     server.start_again(&[]);

@@ -15,7 +15,7 @@ fn a_server_that_is_refused_writes_nothing() {
     for (arguments, code, problem) in [
         (format!("{address} --set cluster_key_file=none"), 2, "invalid cluster_key_file"),
         (format!("{address} {tls}"), 2, "cannot read none"),
-        (format!("{address} --advertise {address}"), 2, "advertise: is not a host"),
+        (format!("{address} --advertise {address}"), 78, "advertise: is not a host"),
         (format!("{address} -c full.toml --data-dir tombolo-data {tls}"), 2, "cannot read none"),
         (
             format!("{address} -c full.toml --data-dir tombolo-data --set cluster_key_file=none"),
@@ -24,7 +24,7 @@ fn a_server_that_is_refused_writes_nothing() {
         ),
         (format!("{used} --shards 2"), 1, "cannot listen"),
         (format!("{used} --join {address}"), 1, "cannot listen"),
-        (address.replace("127.0.0.1", "0.0.0.0") + " --set insecure=true", 2, "add --advertise"),
+        (address.replace("127.0.0.1", "0.0.0.0") + " --set insecure=true", 78, "add --advertise"),
     ] {
         home.run(&format!("server --listen {arguments}")).fails(code, problem);
         assert!(!home.path("tombolo-data").exists(), "{arguments}");
@@ -37,7 +37,7 @@ fn a_node_that_joins_with_another_number_of_shards_can_be_corrected() {
     let _first = home.server(&first.to_string(), "--shards 1");
     let join = format!("--data-dir second --join {}", port_after(first, 1));
     let mistake = format!("server --listen {second} {join} --shards 2");
-    home.run(&mistake).fails(1, "has shards = 1, but the configuration has 2");
+    home.run(&mistake).fails(78, "has shards = 1, but the configuration has 2");
     let _second = home.server(&second, &join);
     home.run(&format!("put k v -e {second} --timeout 60s")).succeeds();
 }
@@ -123,7 +123,7 @@ fn variables_that_are_not_text_are_refused_or_ignored() {
         }
     }
     home.run_with(&server, "OTHER", bytes).fails(1, "cannot listen");
-    home.run_with(&server, "TOMBOLO__DATA_DIR", bytes).fails(2, "not UTF-8");
+    home.run_with(&server, "TOMBOLO__DATA_DIR", bytes).fails(78, "not UTF-8");
     home.run_with("demo", "TMPDIR", bytes).fails(2, "not UTF-8");
     home.run_with(&format!("get k -e {address}"), "TOMBOLO_TOKEN", bytes).fails(2, "not UTF-8");
 }

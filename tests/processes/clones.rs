@@ -195,18 +195,12 @@ async fn a_detached_disk_finishes_its_split_alone_and_stays_encrypted() {
     }
 }
 
-/// Starts a server as the systemd unit does, and expects the code after which it is not restarted.
+/// Starts a server, and expects the code after which the systemd unit does not restart it.
 async fn assert_refused(data_dir: &Path, arguments: &str, problem: &str) {
-    let setting = |name: &str| {
-        let mut unit = include_str!("../../packaging/tombolo.service").lines();
-        unit.find_map(|line| line.strip_prefix(name)).unwrap()
-    };
-    let (variable, value) = setting("Environment=").split_once('=').unwrap();
-    let server = || tombolo("server --data-dir").arg(data_dir).args(SMALL_FILES).words(arguments);
-    let refused = server().env(variable, value).await;
-    assert_eq!(refused.code, setting("RestartPreventExitStatus=").parse().ok(), "{refused:?}");
-    assert!(refused.err.contains(problem), "{refused:?}");
-    assert_eq!(server().await.code, Some(1));
+    let mut unit = include_str!("../../packaging/tombolo.service").lines();
+    let code = unit.find_map(|line| line.strip_prefix("RestartPreventExitStatus=")).unwrap();
+    let server = tombolo("server --data-dir").arg(data_dir).args(SMALL_FILES).words(arguments);
+    server.await.fails(code.parse().unwrap(), problem);
 }
 
 #[tokio::test]
