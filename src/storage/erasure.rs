@@ -7,7 +7,7 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use tombolo_core::{
-    Dot, HybridTime, NamespaceId, Rule, VersionVector,
+    Content, Dot, HybridTime, NamespaceId, Rule, VersionVector,
     annex::AnnexEntry,
     erasure::{Erased, ErasureSet, Reach, erased_siblings},
     ledger::LedgerPosition,
@@ -30,6 +30,8 @@ pub struct ErasureSearches {
     pub level: u32,
     /// Writes that the shard had applied before it heard of the erasures.
     pub unheard: VersionVector,
+    /// Whether the additions to counters stay in the change log for now.
+    pub spares_additions: bool,
 }
 
 /// A record with a value, of a key that an erasure covers.
@@ -141,6 +143,7 @@ impl ErasureSearches {
     pub fn changes(&self, step: Erased, frontier: VersionVector) -> Search<ErasedChange> {
         let (erasures, rule) = (Arc::clone(&self.erasures), self.rule);
         let unheard = self.unheard.clone();
+        let spares_additions = self.spares_additions;
         Search::new(&self.store, self.range(Kind::Change), move |shard, key, value| {
             let (mut removed, mut kept) = (Vec::new(), 0);
             let mut keys = Keys::new(shard.id);
@@ -148,6 +151,13 @@ impl ErasureSearches {
                 let change = shard.decode_change(logged)?.decoded;
                 let mut seqs = Vec::new();
                 for delta in change.deltas.iter().filter(|_| frontier.covers(change.last())) {
+                    let is_total = matches!(
+                        delta.sibling.content,
+                        Content::Count { .. } | Content::CounterTombstone { .. }
+                    );
+                    if is_total && spares_additions {
+                        continue;
+                    }
                     let record =
                         || shard.read_record(&mut keys, erasures.namespace(), &delta.key, false);
                     if erasures.erases_logged(step, &unheard, rule, delta, record)? {

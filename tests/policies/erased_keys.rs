@@ -548,6 +548,31 @@ async fn other_keys_keep_their_history_and_a_watcher_that_has_missed_the_deletio
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_value_leaves_the_history_at_once_and_an_addition_with_its_key() {
+    let world = World::start_with(&[("us", 1)], |_| {}).await;
+    world.cluster.wait_for_newest_level().await;
+    world.create("visits", pb::Rule::Counter, held_by_all()).await;
+    let us = world.client("us");
+    us.namespace("default").put("ada", "secret").await.unwrap();
+    for amount in [987_654, -987_650] {
+        us.namespace("visits").mutate("ada", Operations::new().add(amount)).await.unwrap();
+    }
+    let has = async |name: &str, text: &str| {
+        let line = format!("history ada -n {name} -o table");
+        world.cluster.command("us", &line).await.text().contains(text)
+    };
+    assert!(has("default", "secret").await);
+    let id = erase(&us, "visits", Selection::Key("ada".into())).await;
+    erase(&us, "default", Selection::Key("ada".into())).await;
+    let is_gone = async || !has("default", "secret").await;
+    wait_within(Duration::from_secs(10), "the value is gone", is_gone).await;
+    assert!(has("visits", "987654").await);
+    wait_for(&us, ("visits", &id), &[ErasureState::Finished]).await;
+    assert!(us.namespace("visits").history("ada").await.unwrap().writes.is_empty());
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_call_erases_the_restored_copies_or_nothing() {
     let mut cluster = Cluster::start(&[("us", 1)], 1).await;
     cluster.wait_for_newest_level().await;

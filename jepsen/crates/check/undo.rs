@@ -244,7 +244,10 @@ impl Checker {
     fn may_have_misdated_erasure(&self, keys: &[String]) -> bool {
         let is_erased =
             |key: &String| self.erasures.iter().any(|erasure| key.starts_with(&*erasure.prefix));
-        self.clock_error_ms > 0 && keys.iter().all(is_erased)
+        let is_register = |write: &Write| write.table == Table::Registers && write.keys == keys;
+        self.clock_error_ms > 0
+            && self.writes.values().any(is_register)
+            && keys.iter().all(is_erased)
     }
 
     fn refuse(&self, statistic: &str, text: &str, ms: u64, report: &mut Report) {

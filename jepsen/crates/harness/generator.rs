@@ -176,24 +176,28 @@ pub(crate) async fn check_rest(script: &Script, cluster: &Cluster) -> anyhow::Re
     if !cluster.wait_for_health(is_stale).await? {
         upgrade_all(cluster).await?;
     }
-    check_cleanup(cluster, cluster.plan.workload == Workload::Stock).await?;
+    let is_bounded = |name: &str| {
+        name.ends_with("-bounded")
+            || (name == NAMESPACE && cluster.plan.workload == Workload::Stock)
+    };
+    check_cleanup(cluster, is_bounded).await?;
     if script.ends_quietly {
         sleep(QUIET_TIME).await;
         cluster.wait_until_healthy().await?;
-        check_cleanup(cluster, false).await?;
+        check_cleanup(cluster, |_| false).await?;
     }
     Ok(())
 }
 
-/// `is_kept` says that the clients' namespace may still have tombstones.
-async fn check_cleanup(cluster: &Cluster, is_kept: bool) -> anyhow::Result<()> {
+/// `is_kept` says which namespaces may still have tombstones.
+async fn check_cleanup(cluster: &Cluster, is_kept: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     let deadline = Instant::now() + CLEANUP_TIMEOUT;
     for region in &cluster.layout.shape.regions {
         // No replica or parent of a split waits to be dropped.
         let stable = cluster.wait_until_stable(region).await;
         stable.context(Violation("replicas keep moving"))?;
         let admin = cluster.library_with(region, None).await?.admin();
-        let is_due = |it: &&Tombstones| it.count > 0 && !(is_kept && it.namespace == NAMESPACE);
+        let is_due = |row: &&Tombstones| row.count > 0 && !is_kept(&row.namespace);
         while let Some(row) = admin.list_tombstones(None).await?.tombstones.iter().find(is_due) {
             if Instant::now() > deadline {
                 return Err(anyhow!("{region}: {row:?}").context(Violation("tombstones remain")));

@@ -21,7 +21,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tombolo_demo::processes::{Fleet, ProcessSpec, log_tail};
-use tombolo_jepsen_check::{DELIVER, Delivered, Delivery, Report, Verdict, check_deliveries};
+use tombolo_jepsen_check::{
+    DELIVER, Delivered, Delivery, PEOPLE, Report, Verdict, check_deliveries,
+};
 
 /// Longer than most faults, so that a process has to outlast some.
 const LIFETIME: Duration = Duration::from_secs(7);
@@ -165,7 +167,14 @@ async fn receive(State(webhook): State<Arc<Webhook>>, body: Bytes) -> StatusCode
     if !*is_open || turn == 0 {
         return StatusCode::SERVICE_UNAVAILABLE;
     }
-    for event in events.into_iter().filter(|event| event["type"] != "snapshot_started") {
+    // Several regions delete an erased value at once.
+    let is_of_erasure = |event: &Value| {
+        event["type"] == "conflict"
+            && event["write"] == json!({"deleted": true})
+            && event["key"].as_str().is_some_and(|key| key.starts_with(PEOPLE))
+    };
+    let is_checked = |event: &Value| event["type"] != "snapshot_started" && !is_of_erasure(event);
+    for event in events.into_iter().filter(is_checked) {
         // The checker rejects what is not a delivery. Registers have no conflicts.
         let delivery = parse(&webhook.sink, &event).map_or(event, |delivery| json!(delivery));
         webhook.recorder.record_fault(DELIVER, delivery);

@@ -159,7 +159,7 @@ impl Steps<'_> {
         let moment = waits.unacknowledged.get_or_insert_with(moment);
         if self.shard.acknowledged_by_all(id).covers_all(&moment.frontier) {
             let searches = self.searches_at(&marks.deleted, moment).await?;
-            self.erase_logged_values(&searches, &moment.frontier).await?;
+            self.erase_logged_values(searches, &moment.frontier).await?;
             self.note(ErasureMarks { deleted: moment.erasures.clone(), ..marks.clone() }).await?;
             waits.unacknowledged = None;
         }

@@ -188,8 +188,10 @@ impl Amendments {
         until: HybridTime,
     ) -> impl Fn(HybridTime) -> HybridTime + use<> {
         let heard = self.heard.get(&namespace).and_then(|set| set.erased_until(key));
-        let has_heard = heard.is_some_and(|time| until.physical_ms() <= time.physical_ms());
         let (begun, completed) = self.made;
+        // A backup may read the catalog last.
+        let has_heard = heard.is_some_and(|time| until.physical_ms() <= time.physical_ms())
+            && !(begun..=completed).contains(&until.physical_ms());
         move |time| {
             let is_credible = has_heard
                 || time.physical_ms() <= completed

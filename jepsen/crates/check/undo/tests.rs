@@ -223,15 +223,17 @@ fn an_undo_must_not_leave_a_commit_even_if_one_of_its_keys_is_erased() {
 }
 
 #[test]
-fn an_undo_may_blame_clocks_only_for_an_erased_key_and_after_a_wrong_clock() {
-    let is_needless = |events: Vec<UndoEvent>| {
-        let story = Story::new(Counters);
+fn an_undo_may_blame_clocks_only_for_an_erased_register_and_after_a_wrong_clock() {
+    let is_needless = |table, events: Vec<UndoEvent>| {
+        let story = Story::new(table);
         let left = UndoEvent::LeftForClocks(story.keys());
-        story.then(events).then([left]).ends_with(&[1, 2]).contains(&NeedlessRefusal)
+        story.then(events).then([left]).ends_with(&[2]).contains(&NeedlessRefusal)
     };
     let erasing = || UndoEvent::Erasing { prefix: String::new(), region: "us".into() };
-    assert!(is_needless(vec![erasing()]) && is_needless(vec![UndoEvent::WrongClock(1000)]));
-    assert!(!is_needless(vec![erasing(), UndoEvent::WrongClock(1000)]));
+    assert!(is_needless(Registers, vec![erasing()]));
+    assert!(is_needless(Registers, vec![WrongClock(1000)]));
+    assert!(is_needless(Counters, vec![erasing(), WrongClock(1000)]));
+    assert!(!is_needless(Registers, vec![erasing(), WrongClock(1000)]));
 }
 
 #[test]

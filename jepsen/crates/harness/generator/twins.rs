@@ -331,17 +331,14 @@ impl Actor<'_> {
             }
         }
         if self.rng.random_ratio(1, 8) {
-            self.undo_final_rule(archive, &format!("{namespace}-final")).await?;
+            self.undo_final_rule(archive, namespace).await?;
         }
         Ok(())
     }
 
-    async fn undo_final_rule(
-        &mut self,
-        archive: &Archive<'_>,
-        namespace: &str,
-    ) -> anyhow::Result<()> {
+    async fn undo_final_rule(&mut self, archive: &Archive<'_>, prefix: &str) -> anyhow::Result<()> {
         let rule = FINAL_RULES.choose(&mut self.rng).context("no rule")?;
+        let namespace = &format!("{prefix}-{rule}");
         self.create_namespace(&format!("{namespace} --rule={rule}"), "").await;
         let operation = if *rule == "bounded" { "add" } else { rule };
         self.insist(archive.followed(), &format!("mutate key {operation}=1 -n {namespace}")).await;

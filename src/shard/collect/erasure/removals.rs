@@ -73,6 +73,7 @@ impl Steps<'_> {
             reach,
             level: self.shard.topology().written_level(),
             unheard: VersionVector::new(),
+            spares_additions: false,
         };
         Ok((list, searches))
     }
@@ -139,13 +140,17 @@ impl Steps<'_> {
     }
 
     /// Turns the logged values up to `upto` into deletions, if the release level permits that.
+    ///
+    /// A counter's additions stay for the next step, because its deletion has their total anyway. A follower needs them to
+    /// tell the amount of a concurrent addition that continues the total.
     pub(super) async fn erase_logged_values(
         &self,
-        searches: &ErasureSearches,
+        searches: ErasureSearches,
         upto: &VersionVector,
     ) -> Result<(), ShardError> {
         if level::ERASED_LOGS <= searches.level && searches.erasures.has_keys() {
-            self.erase_logged(searches, Erased::Values, upto).await?;
+            let searches = ErasureSearches { spares_additions: true, ..searches };
+            self.erase_logged(&searches, Erased::Values, upto).await?;
         }
         Ok(())
     }

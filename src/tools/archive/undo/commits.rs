@@ -250,7 +250,7 @@ impl Scan {
             event.purpose == Purpose::Upkeep && !contents.clone().any(Content::is_present);
         let builds = !seen.is_empty()
             && !is_erasure
-            && !event.has_only_erased_additions(key)
+            && !event.has_only_blank_additions(key)
             && contents.any(|content| !matches!(content, Content::Count { .. }));
         let is_plain = event.commit.is_none() && event.plans.is_empty();
         if builds

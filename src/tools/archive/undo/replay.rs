@@ -7,6 +7,7 @@
 
 mod counter;
 mod document;
+mod erasure;
 mod repair;
 mod siblings;
 mod timeline;
@@ -28,7 +29,13 @@ use tombolo_core::{
 };
 
 pub use self::repair::Repair;
-use self::{counter::Counter, document::KeptDocument, timeline::Timeline, touches::Touches};
+use self::{
+    counter::Counter,
+    document::KeptDocument,
+    erasure::{EventErasure, LastErasure},
+    timeline::Timeline,
+    touches::Touches,
+};
 use super::selection::Event;
 
 const LACKS_INTENT: &str = "the log does not say what a later write has asked for";
@@ -45,31 +52,13 @@ pub(super) enum Class {
     Expiry,
 }
 
-/// What the last erasure of a key means for one of its events.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum EventErasure {
-    None,
-    /// It is erased, and says nothing about other events.
-    Alone,
-    /// The erasure's deletion of a value that a wrong clock has dated later.
-    WithCauses,
-    /// It was made before the erasure, but has seen a later write. One of their clocks was wrong.
-    Doubtful,
-}
-
 pub(super) struct Replay {
     rule: Rule,
     key: Bytes,
-    /// What was written until then is never brought back.
-    erased: Option<u64>,
-    /// The first write of each actor that does not count as erased by its time.
-    unerased: Vec<Dot>,
+    /// What it has removed is never brought back.
+    erasure: LastErasure,
     /// The writes that count as erased, each with its record, and whether it is kept.
     erased_writes: Vec<(Bytes, Dot, bool)>,
-    /// The events that are [`EventErasure::Doubtful`], and that no erasure has deleted since.
-    doubtful: Vec<Dot>,
-    /// The last addition of each actor that the archive has only as a deletion.
-    blank_additions: Vec<Dot>,
     /// The records as they are.
     actual: BTreeMap<Bytes, Record>,
     /// The siblings that the kept writes leave of each record, except for counters and documents.
@@ -155,11 +144,8 @@ impl Replay {
         Self {
             rule,
             key,
-            erased,
-            unerased: Vec::new(),
+            erasure: LastErasure::at(erased),
             erased_writes: Vec::new(),
-            doubtful: Vec::new(),
-            blank_additions: Vec::new(),
             actual: BTreeMap::new(),
             kept: BTreeMap::new(),
             counters: BTreeMap::new(),
@@ -181,57 +167,6 @@ impl Replay {
         self.left.get_or_insert(reason);
     }
 
-    fn is_erased(&self, ms: u64) -> bool {
-        self.erased.is_some_and(|erased| ms <= erased)
-    }
-
-    fn erasure_of(&self, event: &Event, is_addition: bool) -> EventErasure {
-        let Some(erased) = self.erased else { return EventErasure::None };
-        let writes = || event.writes.iter().map(|write| &write.0);
-        let only_deletes = writes()
-            .all(|write| !write.sibling.content.is_present() && !write.sibling.content.is_expiry());
-        // The erasure's own deletions follow its time.
-        if event.purpose == Purpose::Upkeep
-            && only_deletes
-            && event.not_before <= erased + tombolo_backup::ERASURE_CALL_MS
-        {
-            let is_unerased = |dot: &Dot| {
-                self.doubtful.contains(dot)
-                    || self
-                        .unerased
-                        .iter()
-                        .any(|first| first.actor == dot.actor && first.seq <= dot.seq)
-            };
-            return match writes().flat_map(|write| &write.supersedes).any(is_unerased) {
-                true => EventErasure::WithCauses,
-                false => EventErasure::Alone,
-            };
-        }
-        let is_dated_later = writes().any(|write| erased < write.sibling.time.physical_ms());
-        let is_raised =
-            writes().any(|write| tombolo_backup::is_raised_above(write.sibling.time, erased));
-        if erased < event.not_before || is_raised || (is_addition && is_dated_later) {
-            EventErasure::None
-        } else if is_addition || !self.unerased.iter().any(|&dot| event.seen.covers(dot)) {
-            EventErasure::Alone
-        } else {
-            EventErasure::Doubtful
-        }
-    }
-
-    /// The amount of such an addition is unknown.
-    fn continues_blank_total(&self, event: &Event) -> bool {
-        event.writes.iter().any(|write| {
-            let Sibling { dot, content: Content::Count { count, .. }, .. } = &write.0.sibling
-            else {
-                return false;
-            };
-            self.blank_additions
-                .iter()
-                .any(|blank| blank.actor == dot.actor && count.since <= blank.seq)
-        })
-    }
-
     /// The erased writes that are still in effect, because the erasure is running, or had ended before their clock got there.
     fn lingering(&self) -> impl Iterator<Item = &(Bytes, Dot, bool)> {
         self.erased_writes.iter().filter(|(key, dot, _)| {
@@ -245,18 +180,13 @@ impl Replay {
         })
     }
 
-    fn note_unerased(&mut self, dot: Dot) {
-        if self.erased.is_some() {
-            add_if_first(&mut self.unerased, dot);
-        }
-    }
-
-    /// What an erased write has seen is erased, too, although a wrong clock may have given it a later time.
+    /// What an erasure's deletion has seen is erased, too, although a wrong clock may have given it a later time.
     fn erase_causes(&mut self, event: &Event) {
+        let mut counters = self.counters.values_mut();
+        let cleared = counters.try_for_each(|counter| counter.clear(event, event.dot(), None));
+        cleared.unwrap_or_else(|reason| self.leave(reason));
         self.kept.values_mut().for_each(|kept| kept.retain(|held| !event.seen.covers(held.dot)));
-        self.counters.clear();
         self.document.forget(event);
-        self.doubtful.retain(|&dot| !event.seen.covers(dot));
     }
 
     fn element(&self, key: &[u8]) -> Option<Element> {
@@ -265,7 +195,7 @@ impl Replay {
 
     /// Adds a record of the backup.
     pub(super) fn begin_with(&mut self, key: Bytes, record: Record) {
-        let is_erased = self.is_erased(record.latest_time().physical_ms());
+        let is_erased = self.erasure.covers(record.latest_time());
         self.all_writes.join(record.context());
         self.kept_writes.join(record.context());
         for held in record.siblings() {
@@ -275,7 +205,10 @@ impl Replay {
                     self.erased_writes.push((key.clone(), held.dot, true))
                 }
                 true => {}
-                false => self.note_unerased(held.dot),
+                false => self.erasure.note_unerased(
+                    held.dot,
+                    Some(held.time).filter(|_| !matches!(held.content, Content::Count { .. })),
+                ),
             }
         }
         match self.element(&key) {
@@ -303,22 +236,14 @@ impl Replay {
             .writes
             .iter()
             .all(|write| matches!(write.0.sibling.content, Content::Count { .. }));
-        let is_blank = event.has_only_erased_additions(&self.key);
-        let erasure =
-            if is_blank { EventErasure::Alone } else { self.erasure_of(event, is_addition) };
-        if is_blank {
-            self.blank_additions.retain(|dot| dot.actor != event.dot().actor);
-            self.blank_additions.push(event.dot());
-        } else if erasure == EventErasure::None && self.continues_blank_total(event) {
-            return self.leave("a later addition continues a total that an erasure has removed");
+        let erasure = match self.erasure.add(&self.key, event, is_addition) {
+            Ok(erasure) => erasure,
+            Err(reason) => return self.leave(reason),
+        };
+        if erasure == EventErasure::WithCauses {
+            self.erase_causes(event);
         }
         let is_erased = erasure != EventErasure::None;
-        match erasure {
-            EventErasure::None => self.note_unerased(event.dot()),
-            EventErasure::Alone => {}
-            EventErasure::WithCauses => self.erase_causes(event),
-            EventErasure::Doubtful => self.doubtful.push(event.dot()),
-        }
         for write in event.writes.iter().map(|write| &write.0) {
             let added = self.apply(event, write, class);
             if !is_erased {

@@ -36,6 +36,8 @@ pub(super) struct Event {
     pub(super) made: HybridTime,
     /// The same in milliseconds since the Unix epoch, or later if the stamp is provably too early.
     pub(super) not_before: u64,
+    /// When the follower read it.
+    pub(super) archived: HybridTime,
     pub(super) purpose: Purpose,
     /// The plans that select it by itself, including cancelled ones.
     pub(super) plans: Vec<u64>,
@@ -49,22 +51,39 @@ pub(super) struct Event {
     intents: Option<Vec<Intent>>,
 }
 
-fields!(Event { seen, made, not_before, purpose, plans, commit, is_in_backup, writes, intents });
+fields!(Event {
+    seen,
+    made,
+    not_before,
+    archived,
+    purpose,
+    plans,
+    commit,
+    is_in_backup,
+    writes,
+    intents
+});
 
 impl Event {
     pub(super) fn dot(&self) -> Dot {
         self.writes[0].0.sibling.dot
     }
 
-    /// Whether an erasure had turned its additions to this user's key into deletions when the follower read them.
-    pub(super) fn has_only_erased_additions(&self, key: &[u8]) -> bool {
-        let is_share = |stored: &Bytes| {
-            *stored != key
-                && matches!(Element::from_key(stored), Some(Element { part: Part::Share(_), .. }))
-        };
-        let is_erased =
-            |write: &Delta| write.sibling.content == Content::Tombstone && is_share(&write.key);
-        self.purpose != Purpose::Upkeep && self.writes.iter().all(|write| is_erased(&write.0))
+    /// The additions to this user's key that an erasure had turned into deletions when the follower read them.
+    pub(super) fn blank_additions<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a Delta> {
+        self.writes.iter().map(|write| &write.0).filter(move |write| {
+            self.purpose != Purpose::Upkeep
+                && write.sibling.content == Content::Tombstone
+                && write.key != key
+                && matches!(
+                    Element::from_key(&write.key),
+                    Some(Element { part: Part::Share(_), .. })
+                )
+        })
+    }
+
+    pub(super) fn has_only_blank_additions(&self, key: &[u8]) -> bool {
+        self.blank_additions(key).count() == self.writes.len()
     }
 
     /// `None` if the change does not say what its request has asked for.
@@ -195,6 +214,7 @@ impl Selection {
                         seen,
                         made,
                         not_before: data.horizon_of_misdated(&entry).unwrap_or(made.physical_ms()),
+                        archived: entry.archived,
                         purpose,
                         plans,
                         commit,

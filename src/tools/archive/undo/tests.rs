@@ -640,6 +640,68 @@ fn a_counter_is_listed_if_a_bad_addition_continues_a_total_that_the_archive_lack
 }
 
 #[test]
+fn an_erased_entry_that_a_clock_has_dated_later_does_not_return() {
+    // The erasure deletes another entry, or nothing.
+    for has_other in [true, false] {
+        let mut world = World::new(Rule::Set);
+        if has_other {
+            world.write(0, &change(&world, "app", "a", (&[], Action::Insert("y".into())), None));
+        }
+        world.skew[1] = 3_600_000;
+        for (user, action) in
+            [("app", Action::Insert("x".into())), ("bad", Action::Remove("x".into()))]
+        {
+            world.write(1, &change(&world, user, "a", (&[], action), None));
+        }
+        world.settle();
+        world.erased = Some(world.now);
+        world.now += 5;
+        world.erase(0, &"a".into());
+        assert_eq!(finish(&mut world, &plans(&[("bad", true)]), 1), ["a"]);
+        assert!(!read(&world, 0, "a").contains('x'));
+    }
+}
+
+#[test]
+fn a_map_is_listed_if_an_addition_continues_a_total_that_was_erased_with_another_field() {
+    let mut world = World::new(Rule::Map);
+    let add = |world: &World, user, amount| {
+        change(world, user, "a", (&["visits"], Action::Add(amount)), None)
+    };
+    let mut first = add(&world, "app", 100);
+    first.mutations.extend(
+        change(&world, "app", "a", (&["name"], Action::Assign("ada".into())), None).mutations,
+    );
+    world.write(0, &first);
+    world.erased = Some(world.now);
+    erase_logged_additions(&mut world, &"a".into());
+    world.now += 10_000;
+    for (user, amount) in [("app", 5), ("bad", 1)] {
+        world.write(0, &add(&world, user, amount));
+    }
+    let findings = analyse(&world, &plans(&[("bad", true)]), 1, None).findings;
+    assert_eq!((findings.keys, findings.left.len()), (0, 1));
+}
+
+#[test]
+fn an_addition_stays_that_is_concurrent_with_the_erasure_of_a_misdated_one() {
+    let mut world = World::new(Rule::Counter);
+    world.skew[1] = 3_600_000;
+    world.write(1, &change(&world, "app", "a", (&[], Action::Add(100)), None));
+    world.settle();
+    let erased = world.now;
+    world.now += 5;
+    world.write(0, &change(&world, "app", "a", (&[], Action::Add(7)), None));
+    world.erased = Some(erased + 2 * 3_600_000);
+    world.erase(2, &"a".into());
+    world.erased = Some(erased);
+    world.settle();
+    world.write(0, &change(&world, "bad", "a", (&[], Action::Add(5)), None));
+    assert_eq!(finish(&mut world, &plans(&[("bad", true)]), 1).len(), 0);
+    assert_eq!(read(&world, 0, "a"), "[Counter(7)]");
+}
+
+#[test]
 fn the_erasure_of_one_key_of_a_commit_does_not_keep_the_other_from_being_undone() {
     let mut world = World::new(Rule::Lww);
     world.transfer(0, "bad", 2, &mut StdRng::seed_from_u64(1));

@@ -79,8 +79,8 @@ impl Replay {
         self.left.map_or(Ok(()), Err)?;
         let unwanted = self.lingering().filter(|(.., is_kept)| !is_kept);
         let unwanted = Vec::from_iter(unwanted.map(|(key, ..)| key.clone()));
-        if !self.doubtful.is_empty() {
-            return Err("a clock was wrong, so it is unknown whether its earlier value is erased");
+        if self.erasure.is_doubtful() {
+            return Err(super::erasure::WRONG_CLOCK);
         }
         self.touched.extend(unwanted);
         if self.touched.is_empty() {
