@@ -94,9 +94,11 @@ pub(super) async fn restore_namespace(
     let target =
         Box::pin(TargetNamespace::prepare(client, options, source, definition, harms, io)).await?;
     if options.may_list_erasures {
-        deviations
-            .amendments
-            .add_erasures(source.id, erasures_of(client, options, source.id).await?);
+        deviations.amendments.add_erasures(
+            source.id,
+            erasures_of(client, options, source.id).await?,
+            options.is_own,
+        );
     }
     Box::pin(deviations.amendments.read_heard(backup, summary)).await?;
     let patient = client.reconnect(|config| {

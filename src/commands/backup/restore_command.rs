@@ -110,16 +110,16 @@ impl RestoreCommand<'_> {
                  bring their values back",
             ));
         }
-        let made = match source.rebuilt {
-            Some(_) => [tombolo_archive::instant(source.proven_ms); 2],
-            None => [begun_at(backup.name()).unwrap_or(summary.completed()), summary.completed()],
-        };
-        let mut amendments = Amendments::new(removals, made);
+        let mut amendments = Amendments::new(removals);
         if new_namespace.is_none() {
             Box::pin(amendments.read_heard(&backup, &summary)).await?;
         }
         if matches!(self.at, Some(RestoreTime::At(_))) || self.revive_for.is_some() {
-            amendments.revive(made[0], self.revive_for.map(|ttl| SystemTime::now() + ttl));
+            let restored_time = match source.rebuilt {
+                Some(_) => tombolo_archive::instant(source.proven_ms),
+                None => begun_at(backup.name()).unwrap_or(summary.completed()),
+            };
+            amendments.revive(restored_time, self.revive_for.map(|ttl| SystemTime::now() + ttl));
         }
         let deviations = Deviations { amendments, harms, revives: self.revive_for.is_some() };
 

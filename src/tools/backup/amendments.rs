@@ -31,12 +31,10 @@ use crate::{
 /// Changes the messages of a backup. It needs those of each shard in their order.
 #[derive(Clone, Debug, Default)]
 pub struct Amendments {
-    erasures: BTreeMap<NamespaceId, Vec<ErasureSet>>,
+    erasures: BTreeMap<NamespaceId, Vec<KnownErasures>>,
     /// The erasures that the restored state itself records.
     heard: BTreeMap<NamespaceId, ErasureSet>,
     access: BTreeMap<Bytes, BTreeMap<tombolo_core::Dot, Bytes>>,
-    /// When the backup began, and when it was complete, in milliseconds since the Unix epoch.
-    made: (u64, u64),
     /// The time that is restored, if the values that have expired since are of interest.
     restored_time: Option<HybridTime>,
     /// The deadline that these values get.
@@ -44,6 +42,13 @@ pub struct Amendments {
     /// The namespace whose records follow.
     current: Option<CurrentNamespace>,
     pub amended: Amended,
+}
+
+#[derive(Clone, Debug)]
+struct KnownErasures {
+    set: ErasureSet,
+    /// Whether the backup's cluster has made them, so that its catalog would list them.
+    is_own: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -65,19 +70,18 @@ pub struct Amended {
 }
 
 impl Amendments {
-    /// For a backup that was made between two times.
-    pub fn new(removals: Removals, made: [SystemTime; 2]) -> Self {
-        Self {
-            erasures: removals.erasures.into_iter().map(|(id, set)| (id, vec![set])).collect(),
-            access: removals.access,
-            made: made.map(millis).into(),
-            ..Self::default()
+    pub fn new(removals: Removals) -> Self {
+        let mut amendments = Self { access: removals.access, ..Self::default() };
+        for (namespace, set) in removals.erasures {
+            amendments.add_erasures(namespace.0, vec![set], true);
         }
+        amendments
     }
 
-    /// Also leaves out what these erasures select in a namespace of the backup.
-    pub fn add_erasures(&mut self, namespace: u32, erasures: Vec<ErasureSet>) {
-        self.erasures.entry(NamespaceId(namespace)).or_default().extend(erasures);
+    /// Also leaves out what these erasures select in a namespace of the backup. `is_own`: the backup's cluster has made them.
+    pub fn add_erasures(&mut self, namespace: u32, erasures: Vec<ErasureSet>, is_own: bool) {
+        let known = erasures.into_iter().map(|set| KnownErasures { set, is_own });
+        self.erasures.entry(NamespaceId(namespace)).or_default().extend(known);
     }
 
     /// Reads which erasures the restored state records. Its region has dated its later writes after those. Call it
@@ -90,7 +94,7 @@ impl Amendments {
         backup: &Backup<'_>,
         summary: &Summary,
     ) -> Result<(), BackupError> {
-        if self.erasures.values().flatten().any(ErasureSet::has_keys) {
+        if self.erasures.values().flatten().any(|known| known.is_own && known.set.has_keys()) {
             let mut own = Removals::default();
             own.read(backup, summary).await?;
             self.heard = own.erasures;
@@ -157,46 +161,38 @@ impl Amendments {
             let conflict =
                 LedgerEntry::from_bytes(encoded.clone()).map_err(|error| error.to_string())?;
             let key = user_key(namespace.rule, &conflict.key);
-            let mut loser = conflict.loser;
-            if let Some(until) = self.erased_until(namespace.id, &key) {
-                loser.time = self.dating(namespace.id, &key, until)(loser.time);
-            }
-            let is_erased = self
-                .erasures_of(namespace.id)
-                .any(|set| set.covers_copy(namespace.rule, &conflict.key, &loser));
+            let is_erased = self.erased_times(namespace.id, &key)(conflict.loser.time)
+                || self
+                    .erasures_of(namespace.id)
+                    .any(|set| set.covers_copy(namespace.rule, &conflict.key, &conflict.loser));
             items.ledger.extend((!is_erased).then_some(encoded));
         }
         Ok(())
     }
 
     fn erasures_of(&self, namespace: NamespaceId) -> impl Iterator<Item = &ErasureSet> {
-        self.erasures.get(&namespace).into_iter().flatten()
+        self.erasures.get(&namespace).into_iter().flatten().map(|known| &known.set)
     }
 
-    fn erased_until(&self, namespace: NamespaceId, key: &[u8]) -> Option<HybridTime> {
-        self.erasures_of(namespace).filter_map(|set| set.erased_until(key)).max()
-    }
-
-    /// Gives a write of a key the time by which its last erasure judges it, in whole milliseconds.
+    /// Tells by its time whether a write of a key is erased.
     ///
-    /// Before the region has heard of the erasure, a time after the backup is of a clock that was ahead. So the value
-    /// may be older than the backup.
-    fn dating(
+    /// A state that has not heard of an erasure has no write that followed it, whatever the clocks have said. The exception
+    /// is a write that has seen only the erasure's deletion.
+    fn erased_times(
         &self,
         namespace: NamespaceId,
         key: &[u8],
-        until: HybridTime,
-    ) -> impl Fn(HybridTime) -> HybridTime + use<> {
-        let heard = self.heard.get(&namespace).and_then(|set| set.erased_until(key));
-        let (begun, completed) = self.made;
-        // A backup may read the catalog last.
-        let has_heard = heard.is_some_and(|time| until.physical_ms() <= time.physical_ms())
-            && !(begun..=completed).contains(&until.physical_ms());
+    ) -> impl Fn(HybridTime) -> bool + use<> {
+        let mut erasures = Vec::new();
+        for KnownErasures { set, is_own } in self.erasures.get(&namespace).into_iter().flatten() {
+            let Some(until) = set.erased_until(key).map(HybridTime::physical_ms) else { continue };
+            let heard = self.heard.get(&set.namespace()).and_then(|heard| heard.erased_until(key));
+            erasures.push((until, *is_own && heard.is_none_or(|time| time.physical_ms() < until)));
+        }
         move |time| {
-            let is_credible = has_heard
-                || time.physical_ms() <= completed
-                || is_raised_above(time, until.physical_ms());
-            HybridTime::new(if is_credible { time.physical_ms() } else { begun }, 0).unwrap_or(time)
+            erasures.iter().any(|&(until, is_unheard)| {
+                time.physical_ms() <= until || (is_unheard && !is_raised_above(time, until))
+            })
         }
     }
 
@@ -208,9 +204,11 @@ impl Amendments {
         diff: &mut RecordDiff,
     ) -> Result<bool, String> {
         let key = user_key(namespace.rule, &diff.key);
-        let Some(until) = self.erased_until(namespace.id, &key) else { return Ok(false) };
-        let date = self.dating(namespace.id, &key, until);
-        let is_old = |held: &Sibling| date(written_at(held)) <= until;
+        if self.erasures_of(namespace.id).all(|set| set.erased_until(&key).is_none()) {
+            return Ok(false);
+        }
+        let is_erased_time = self.erased_times(namespace.id, &key);
+        let is_old = |held: &Sibling| is_erased_time(written_at(held));
         let is_erased = |held: &Sibling| is_old(held) && held.content.is_present();
         let erased = siblings(diff).filter(|held| is_erased(held)).count();
         *self.amended.erased.entry(namespace.id.0).or_default() += erased as u64;

@@ -34,10 +34,6 @@ fn record(key: impl Into<Bytes>, writes: Vec<Sibling>) -> Bytes {
     RecordDiff { key: key.into(), context, siblings, is_dead: false }.to_bytes()
 }
 
-fn amendments(removals: Removals) -> Amendments {
-    Amendments::new(removals, [instant(LAST_SEQ); 2])
-}
-
 fn apply(amendments: &mut Amendments, namespace: NamespaceId, items: BackupItems) -> BackupItems {
     let cut = NamespaceCut {
         namespace_id: namespace.0,
@@ -60,8 +56,8 @@ fn records(records: Vec<Bytes>) -> BackupItems {
 fn an_erased_value_leaves_the_records_and_the_ledger_and_a_later_one_stays() {
     let mut erased = ErasureSet::new(NamespaceId::DEFAULT);
     erased.add(Selection::prefix(NamespaceId::DEFAULT, b"ada/"), hybrid(5));
-    let mut amendments = amendments(Removals::default());
-    amendments.add_erasures(NamespaceId::DEFAULT.0, vec![erased]);
+    let mut amendments = Amendments::new(Removals::default());
+    amendments.add_erasures(NamespaceId::DEFAULT.0, vec![erased], false);
     let value = |seq| write(seq, Content::value("v"));
     let conflict = |key: &'static str| {
         let entry = LedgerEntry {
@@ -93,9 +89,10 @@ fn an_erased_value_leaves_the_records_and_the_ledger_and_a_later_one_stays() {
 #[test]
 fn a_backup_from_before_an_erasure_keeps_no_value_that_a_wrong_clock_has_dated_later() {
     let mut erased = ErasureSet::new(NamespaceId::DEFAULT);
-    erased.add(Selection::prefix(NamespaceId::DEFAULT, b"ada/"), hybrid(LAST_SEQ));
-    let mut amendments = amendments(Removals::default());
-    amendments.add_erasures(NamespaceId::DEFAULT.0, vec![erased]);
+    // Its own clock was behind, too.
+    erased.add(Selection::prefix(NamespaceId::DEFAULT, b"ada/"), hybrid(1));
+    let mut amendments = Amendments::new(Removals::default());
+    amendments.add_erasures(NamespaceId::DEFAULT.0, vec![erased], true);
     let ahead = Sibling { time: hybrid(3_600_000), ..write(2, Content::value("v")) };
     let conflict = LedgerEntry {
         key: "ada/city".into(),
@@ -116,8 +113,8 @@ fn a_backup_from_before_an_erasure_keeps_no_value_that_a_wrong_clock_has_dated_l
 fn a_value_stays_that_has_seen_an_erasure_from_a_clock_that_was_ahead() {
     let mut erased = ErasureSet::new(NamespaceId::DEFAULT);
     erased.add(Selection::prefix(NamespaceId::DEFAULT, b"ada/"), hybrid(3_600_000));
-    let mut amendments = amendments(Removals::default());
-    amendments.add_erasures(NamespaceId::DEFAULT.0, vec![erased]);
+    let mut amendments = Amendments::new(Removals::default());
+    amendments.add_erasures(NamespaceId::DEFAULT.0, vec![erased], true);
     let later = Sibling { time: hybrid(3_600_001).next(), ..write(2, Content::value("v")) };
     let stored = records(vec![record("ada/city", vec![later])]);
     assert_eq!(apply(&mut amendments, NamespaceId::DEFAULT, stored.clone()), stored);
@@ -129,7 +126,7 @@ fn a_state_that_records_an_erasure_keeps_the_later_writes_of_a_clock_that_is_ahe
     erased.add(Selection::prefix(NamespaceId::DEFAULT, b"ada/"), hybrid(3_600_000));
     let recorded =
         Removals { erasures: [(NamespaceId::DEFAULT, erased)].into(), ..Removals::default() };
-    let mut amendments = amendments(recorded.clone());
+    let mut amendments = Amendments::new(recorded.clone());
     amendments.heard = recorded.erasures;
     let at =
         |key, ms| record(key, vec![Sibling { time: hybrid(ms), ..write(2, Content::value("v")) }]);
@@ -158,7 +155,7 @@ fn only_what_has_expired_since_the_restored_time_gets_the_new_deadline() {
         records(changing.into_iter().chain(others).map(|held| record("k", vec![held])).collect())
     };
     for (new_deadline, expected) in [(None, 20), (Some(new), millis(new))] {
-        let mut amendments = amendments(Removals::default());
+        let mut amendments = Amendments::new(Removals::default());
         amendments.revive(instant(LAST_SEQ), new_deadline);
         let amended = apply(&mut amendments, NamespaceId::DEFAULT, with_deadline(20));
         assert_eq!(amended, with_deadline(expected));
@@ -167,8 +164,8 @@ fn only_what_has_expired_since_the_restored_time_gets_the_new_deadline() {
 
     let mut erased = ErasureSet::new(NamespaceId::DEFAULT);
     erased.add(Selection::Expired, hybrid(30));
-    let mut amendments = amendments(Removals::default());
-    amendments.add_erasures(NamespaceId::DEFAULT.0, vec![erased]);
+    let mut amendments = Amendments::new(Removals::default());
+    amendments.add_erasures(NamespaceId::DEFAULT.0, vec![erased], true);
     amendments.revive(instant(LAST_SEQ), Some(new));
     assert_eq!(apply(&mut amendments, NamespaceId::DEFAULT, with_deadline(20)), with_deadline(20));
 }
@@ -191,7 +188,7 @@ fn a_user_loses_what_a_later_version_has_revoked_and_gains_nothing() {
     let with_ada = |ada| {
         records(vec![ada, user("bob", 3, &["reader"], false), user("eve", 4, &["reader"], false)])
     };
-    let mut amendments = amendments(removals);
+    let mut amendments = Amendments::new(removals);
     let stored = with_ada(user("ada", 2, &["reader", "writer"], false));
     let amended = apply(&mut amendments, NamespaceId::ACCESS, stored);
     assert_eq!(amended, with_ada(user("ada", 2, &["reader"], true)));

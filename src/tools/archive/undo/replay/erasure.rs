@@ -146,6 +146,6 @@ fn writes_of(event: &Event) -> impl Iterator<Item = &Delta> {
 fn is_erasure_deletion(event: &Event, erased: u64) -> bool {
     let is_deletion = |content: &Content| !content.is_present() && !content.is_expiry();
     event.purpose == Purpose::Upkeep
-        && event.not_before <= erased + ERASURE_CALL_MS
+        && event.made.physical_ms() <= erased + ERASURE_CALL_MS
         && writes_of(event).all(|write| is_deletion(&write.sibling.content))
 }
