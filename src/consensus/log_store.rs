@@ -165,6 +165,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
                     commands.0 = Bytes::new();
                 }
             }
+            if !range.is_empty() {
+                // A long backlog must not keep the thread from serving other groups.
+                tokio::task::yield_now().await;
+            }
             Ok(Some((stream::iter(piece).map(Ok), (log, range))))
         })
         .try_flatten()
