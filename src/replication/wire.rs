@@ -9,7 +9,7 @@ use tombolo_core::{
     branch::Branches,
     catalog::Namespace,
     codec::{Codec, Reader, Writer},
-    level::{of_region, understood},
+    level::{OLDEST, of_region, understood},
     policy::{Epoch, Stamp},
     relay::RelayRequest,
     reports::Report,
@@ -336,6 +336,14 @@ fn check_levels(
     if understood(level) < own_written_level {
         return Err(behind(own_name, own_written_level, peer, level));
     }
+    // It would pass this region's changes on to a region that cannot read them. A joining region has heard no levels yet.
+    if (1..OLDEST).contains(&written) && !identity.from_joining {
+        return Err(format!(
+            "region `{peer}` still writes at release level {}: upgrade it, or run `tombolo ctl upgrade finish` \
+             in all regions",
+            of_region(written)
+        ));
+    }
     Ok(())
 }
 
@@ -383,6 +391,15 @@ mod tests {
         // Older versions do not state the oldest.
         assert_eq!([(0, 6), (0, 7), (0, 8), (0, 9)].map(check), [false, true, true, false]);
         assert_eq!([(5, 6), (6, 7), (8, 9), (9, 10)].map(check), [false, true, true, false]);
+    }
+
+    #[test]
+    fn a_region_that_writes_below_the_oldest_level_is_refused_unless_it_joins() {
+        let unfinished = identity((7, 7), OLDEST, 7);
+        let refusal = check_levels(&unfinished, "us", OLDEST, OLDEST).unwrap_err();
+        assert!(refusal.contains("`eu` still writes at release level 4"), "{refusal}");
+        let joining = pb::LinkIdentity { from_joining: true, ..unfinished };
+        assert_eq!(check_levels(&joining, "us", OLDEST, OLDEST), Ok(()));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use tombolo_core::{
 use tombolo_net::Security;
 use tonic::Code;
 
-use crate::{config::Config, directory, original, refusal::refuse, roster_file};
+use crate::{assignment, config::Config, directory, original, refusal::refuse, roster_file};
 
 /// The releases 0.3 to 0.6 wrote this file into a new data directory. This version writes none.
 pub(crate) const FIRST_LEVEL_FILE: &str = "first-level";
@@ -38,6 +38,11 @@ pub(crate) async fn check_other_nodes(config: &Config, security: &Security) -> a
     if (0 < roster.version && !roster.needs_lift()) || config.detach_as.is_some() {
         return Ok(());
     }
+    // The directories of an older release keep a region without a roster at their level. A node that joins, and a new
+    // directory, cannot tell yet whether the region has a roster.
+    let lacks_roster = roster.version == 0
+        && directory::shard_count(&config.data_dir).is_some()
+        && !assignment::has_joined(&config.data_dir);
     let recorded = roster.nodes.iter().map(|(&id, node)| (id, &node.addresses.raft));
     let configured = config.nodes.iter().map(|node| (NodeId(node.id), &node.raft));
     let others = BTreeSet::from_iter(
@@ -48,6 +53,9 @@ pub(crate) async fn check_other_nodes(config: &Config, security: &Security) -> a
     let mut old = BTreeSet::new();
     for (&(id, _), response) in others.iter().zip(responses) {
         let is_old = match response {
+            Ok(response) if lacks_roster => {
+                must_stop_first(response.level.min(response.first_level), &roster)
+            }
             Ok(response) => must_stop_first(response.level, &roster),
             // Release 0.1 lacks the call. So does a wrong port, which is no reason to refuse other directories.
             Err(status) => {
@@ -60,7 +68,10 @@ pub(crate) async fn check_other_nodes(config: &Config, security: &Security) -> a
         }
     }
     if !old.is_empty() {
-        refuse!("{}", stop_first_advice(&list("node", &old)));
+        refuse!(
+            "{}; if only this node has missed the end of the upgrade to 0.6, start it once with 0.6",
+            stop_first_advice(&list("node", &old))
+        );
     }
     Ok(())
 }

@@ -74,8 +74,10 @@ impl NodeService for OldNode {
 
 #[tokio::test]
 async fn a_node_refuses_to_start_beside_an_old_node_and_changes_nothing() {
-    // In the last case, 0.6 runs in a region that has not finished the upgrade.
-    for (name, supported) in [(FIRST, None), ("0.2", Some(1)), ("0.5", Some(4)), ("0.5", Some(5))] {
+    // In the last two cases, 0.6 runs in a region that has not finished the upgrade.
+    let cases =
+        [(FIRST, None), ("0.2", Some(1)), ("0.5", Some(4)), ("0.5", Some(5)), (FIRST, Some(5))];
+    for (name, supported) in cases {
         let mut release = Release::unpack(name);
         copy_dir(&release.path("us-2"), &release.path("before"));
         let address = load(&release, "us-1", &[]).unwrap().config.listen.raft;

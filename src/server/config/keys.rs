@@ -131,7 +131,8 @@ pub fn render_markdown() -> String {
          strings such as `\"256MiB\"` and `\"1.5GB\"`; `MB` and `M` are 1,000,000 bytes. Choices such as\n\
          `log.format` can be in any case.\n\n\
          The file is UTF-8 or UTF-16, with any line ends, and has at most 4 MiB. If the configuration, a\n\
-         key or a certificate is invalid, `config check` and `server` exit with code 2 and write nothing.\n\
+         key or a certificate is invalid, `config check` exits with code 2. `server` writes nothing, and exits\n\
+         with 78, or with 2 if the cause may be temporary, such as a file that it cannot read.\n\
          If the start fails for another reason, such as a port in use, the code is 1.\n\n\
          | Key | Value | Default | Meaning |\n\
          |---|---|---|---|\n",

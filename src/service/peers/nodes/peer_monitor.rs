@@ -213,7 +213,12 @@ impl PeerMonitor {
             return;
         }
         let roster = shards.roster();
-        let is_old = |node: &NodeId| migrate::must_stop_first(results[node].level, &roster);
+        let is_old = |node: &NodeId| {
+            let response = &results[node];
+            // Without a roster, a node stays at the level of the release that created its directory.
+            let limit = if roster.version == 0 { response.first_level } else { response.level };
+            migrate::must_stop_first(response.level.min(limit), &roster)
+        };
         let old: BTreeSet<NodeId> = results.keys().copied().filter(is_old).collect();
         if !old.is_empty() {
             shards.tasks().fail(&migrate::stop_first_advice(&list("node", &old)));
