@@ -246,7 +246,8 @@ pub(crate) mod tests {
             stamp: None,
             erased_until: None,
         });
-        let payload = ApplyPayload::Commands(encode_batch(level::NEWEST, 0, &[write.to_bytes()]));
+        // At this level, large values stay in the tables. The tests of reads and compactions rely on that.
+        let payload = ApplyPayload::Commands(encode_batch(level::FIRST, 0, &[write.to_bytes()]));
         let index = store.applied().map_or(1, |it| it.index + 1);
         let position = Position { term: 1, node: 1, index };
         store.apply(&[ApplyEntry { position, payload }]).unwrap();
