@@ -21,6 +21,7 @@ use tombolo_core::{
     NamespaceId, NodeId,
     allocator::with_first_hosts,
     command::ChangeRoster,
+    level::OLDEST,
     roster::{Addresses, Roster, RosterError, RosterNode},
 };
 use tombolo_shard::{Consistency, ShardError, Shards, catalog::Node};
@@ -124,11 +125,14 @@ impl Placement {
     ) -> Result<(), NodesError> {
         let (topology, survey) = (self.shards.topology(), self.survey_region());
         let awaits_hosts = self.shards.local_replicas().len() < survey.shards.len();
+        let is_old = migrate::predates_rosters(&self.shards);
+        // Like every region of an earlier release, it leaves the next level to its operator.
+        let level = if is_old { OLDEST } else { level };
         let is_needed = if awaits_hosts {
             LATE_NODES_WAIT < self.founding_since.get_or_init(Instant::now).elapsed()
                 && 2 * survey.silent.len() < topology.nodes().len()
         } else {
-            level == topology.levels.needed() || migrate::predates_rosters(&self.shards)
+            level == topology.levels.needed() || is_old
         };
         // Otherwise a restart would take the hosts for proof that the region has data of its own.
         let members = self.shards.catalog_shard().store().members();

@@ -584,9 +584,10 @@ mod tests {
             write(&shard, keys.map(|it| (it.to_string(), (0..bytes).map(&mut noise).collect())));
             store.flush().unwrap();
         };
-        put(0..64, 32 << 10);
+        // Larger values would be blobs.
+        put(0..1024, 2 << 10);
         let reader = shard.export().unwrap();
-        put(0..64, 1);
+        put(0..1024, 1);
         areas.measure(&shard).await;
         assert_eq!(areas.due(true), [AREA]);
 
@@ -596,7 +597,7 @@ mod tests {
 
         let next_reader = shard.export().unwrap();
         drop(reader);
-        put(100..132, 32 << 10);
+        put(2000..2512, 2 << 10);
         areas.measure(&shard).await;
         assert_eq!(areas.due(true), [AREA]);
         assert!(areas.compact(&shard, AREA, || false).await.unwrap());

@@ -246,8 +246,7 @@ pub(crate) mod tests {
             stamp: None,
             erased_until: None,
         });
-        // At this level, large values stay in the tables. The tests of reads and compactions rely on that.
-        let payload = ApplyPayload::Commands(encode_batch(level::FIRST, 0, &[write.to_bytes()]));
+        let payload = ApplyPayload::Commands(encode_batch(level::NEWEST, 0, &[write.to_bytes()]));
         let index = store.applied().map_or(1, |it| it.index + 1);
         let position = Position { term: 1, node: 1, index };
         store.apply(&[ApplyEntry { position, payload }]).unwrap();
@@ -263,9 +262,14 @@ pub(crate) mod tests {
     /// opening does not load `b`.
     fn open_written(dir: &Path) -> (Store, ShardStore) {
         let (store, shard) = open(dir);
-        let first = (0..5000_u32).flat_map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes());
-        let records = [("a", first.collect()), ("b", Bytes::from("value"))];
-        write(&shard, records.into_iter().map(|(key, value)| (key.to_owned(), value)));
+        // Too small for blobs, so these values keep `b` out of the blocks that opening the shard reads.
+        let padding = |number: u32| {
+            let key = format!("{}{number}", if number < 10 { "a" } else { "c" });
+            let noise =
+                (0..750).flat_map(|n| (750 * number + n).wrapping_mul(2_654_435_761).to_be_bytes());
+            (key, noise.collect::<Bytes>())
+        };
+        write(&shard, (0..20).map(padding).chain([("b".to_owned(), Bytes::from("value"))]));
         store.flush().unwrap();
         drop((store, shard));
         open(dir)

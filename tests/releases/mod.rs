@@ -184,11 +184,8 @@ async fn finish_upgrade(release: &mut Release) {
         assert_eq!(store_format(release, node).await, f64::from(NEWEST_FORMAT_VERSION), "{node}");
     }
     let status = release.output(&release.endpoint("eu"), &["ctl", "upgrade", "status"]).await;
-    // A region without a roster begins at the newest level.
-    let (level, state) =
-        if release.listed.name == FIRST { (6, "finished") } else { (5, "canFinish") };
-    assert_eq!(status[0]["level"], level);
-    assert_eq!(status[0]["state"], state);
+    assert_eq!(status[0]["level"], 5);
+    assert_eq!(status[0]["state"], "canFinish");
     finish_in(release, "eu").await;
     finish_in(release, "us").await;
     release.succeeds("us", &["put", "before-kill", "value"]).await;

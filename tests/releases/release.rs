@@ -197,6 +197,7 @@ impl Release {
             if self.listed.name == super::FIRST {
                 decode_data(&mut answer);
             }
+            self.forget_tokens_of_old_levels(&mut answer);
             Answer {
                 region: answer["region"].as_str().unwrap().to_owned(),
                 command: serde_json::from_value(answer["command"].clone()).unwrap(),
@@ -204,6 +205,25 @@ impl Release {
             }
         };
         fs::read_to_string(self.path("answers.jsonl")).unwrap().lines().map(answer).collect()
+    }
+
+    /// Removes the two tokens that features of level 5 have changed on purpose.
+    fn forget_tokens_of_old_levels(&self, answer: &mut Value) {
+        let command: Vec<String> = serde_json::from_value(answer["command"].clone()).unwrap();
+        let command = command.join(" ");
+        let is_split = self.history.suffix == SPLIT_REGION.suffix;
+        let field = if command.starts_with("ctl conflict show") && command.ends_with("-n map") {
+            // It was empty while a field of a map could not be restored.
+            (!self.listed.has_level_3()).then_some("context")
+        } else if command.starts_with("commit") && is_split {
+            // The repeat now spans the shards that have its keys, and the token names them.
+            (!self.listed.has_level_4()).then_some("sessionToken")
+        } else {
+            None
+        };
+        if let Some(field) = field {
+            answer["output"][0].as_object_mut().unwrap().remove(field);
+        }
     }
 
     /// Checks that the running nodes give all recorded answers.

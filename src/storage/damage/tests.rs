@@ -15,7 +15,8 @@ fn two_shards() -> (tempfile::TempDir, PathBuf) {
     let other = store.shard(OTHER).unwrap();
     // The first value fills the block with the shard's metadata.
     let values = vec![put("0", incompressible(3, 10_000)), put("a", incompressible(1, 20_000))];
-    // At this level, large values are in the table file, too.
+    // So that large values are in the table file, too.
+    store.engine.db.set_options(&[("enable_blob_files", "false")]).unwrap();
     run_write_at(&shard, FIRST, write(1, values));
     run_write_at(&other, FIRST, write(1, vec![put("b", incompressible(2, 20_000))]));
     store.flush().unwrap();
