@@ -164,7 +164,8 @@ mod tests {
         // The magic number of zstd, and a header with a size of eight bytes.
         let header = [0x28, 0xb5, 0x2f, 0xfd, 0xc0, 0];
         let too_large = [&header[..], &(PART_BYTES_MAX + 1).to_le_bytes()].concat();
-        let without_size = zstd::stream::encode_all(&[0_u8; 100][..], 0).unwrap();
+        let mut without_size = Vec::new();
+        zstd::stream::copy_encode(&[0_u8; 100][..], &mut without_size, 0).unwrap();
         for stored in [too_large, without_size] {
             assert!(problem(&stored).contains("the limit of 5 GiB"), "{}", problem(&stored));
         }
