@@ -737,8 +737,12 @@ async fn administrative_lists_are_printed_as_tables_and_json() {
     assert!(refused.exit != Exit::Ok && refused.err.contains("REGION_INVALID"), "{}", refused.err);
     for (command, state) in [("fence", "fenced"), ("remove", "removed"), ("recover", "recovering")]
     {
-        let text = line(&format!("ctl region {command} eu")).on_tty().at(&region).await.text();
+        let output = line(&format!("ctl region {command} eu")).on_tty().at(&region).await;
+        let text = String::from_utf8_lossy(&output.out);
         assert!(text.contains(state), "{text}");
+        let note = "note: commits of eu may have arrived in part; run `tombolo ctl region \
+                    incomplete-commits --origin eu` in each remaining region\n";
+        assert_eq!(output.err, if command == "fence" { note } else { "" });
     }
     // At first, the contacted node does not have the decision yet.
     let (active, recovering) = (proto::Membership::Active, proto::Membership::Recovering);
