@@ -164,8 +164,9 @@ mod tests {
         // The magic number of zstd, and a header with a size of eight bytes.
         let header = [0x28, 0xb5, 0x2f, 0xfd, 0xc0, 0];
         let too_large = [&header[..], &(PART_BYTES_MAX + 1).to_le_bytes()].concat();
-        let mut without_size = Vec::new();
-        zstd::stream::copy_encode(&[0_u8; 100][..], &mut without_size, 0).unwrap();
+        let mut stream = zstd::Encoder::new(Vec::new(), 0).unwrap();
+        std::io::Write::write_all(&mut stream, &[0; 100]).unwrap();
+        let without_size = stream.finish().unwrap();
         for stored in [too_large, without_size] {
             assert!(problem(&stored).contains("the limit of 5 GiB"), "{}", problem(&stored));
         }
