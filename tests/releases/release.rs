@@ -197,7 +197,7 @@ impl Release {
             if self.listed.name == super::FIRST {
                 decode_data(&mut answer);
             }
-            self.forget_tokens_of_old_levels(&mut answer);
+            self.adapt_to_level_5(&mut answer);
             Answer {
                 region: answer["region"].as_str().unwrap().to_owned(),
                 command: serde_json::from_value(answer["command"].clone()).unwrap(),
@@ -207,11 +207,15 @@ impl Release {
         fs::read_to_string(self.path("answers.jsonl")).unwrap().lines().map(answer).collect()
     }
 
-    /// Removes the two tokens that features of level 5 have changed on purpose.
-    fn forget_tokens_of_old_levels(&self, answer: &mut Value) {
+    /// Adapts the three answers of old levels that differ at level 5 on purpose.
+    fn adapt_to_level_5(&self, answer: &mut Value) {
         let command: Vec<String> = serde_json::from_value(answer["command"].clone()).unwrap();
         let command = command.join(" ");
         let is_split = self.history.suffix == SPLIT_REGION.suffix;
+        if answer["output"][0]["reset"]["reason"] == "RESET_REASON_SPLIT" {
+            // The watcher now continues across the split.
+            answer["output"] = serde_json::json!([{ "change": { "key": "{watched}1" } }]);
+        }
         let field = if command.starts_with("ctl conflict show") && command.ends_with("-n map") {
             // It was empty while a field of a map could not be restored.
             (!self.listed.has_level_3()).then_some("context")
