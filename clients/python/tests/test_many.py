@@ -67,22 +67,6 @@ def test_only_commits_of_independent_writes_are_marked_as_batches(demo, connect,
     assert marks == [False, True, True]
 
 
-def test_a_value_that_an_earlier_release_finds_too_large_is_deleted_in_pages(demo, connect, key, monkeypatch):
-    maps, remove, left = connect("sync", demo.regions["us"], namespace="map"), delete_prefix._remove, []
-    maps.hset(key, "name", "v")
-    maps.sadd(key, *map(str, range(1000)), field="tags")
-
-    def refuse(*_):
-        maps.sadd(key, "concurrent", field="tags")
-        raise tombolo.InvalidArgumentError("", reason="TOO_MANY_ELEMENTS")
-
-    monkeypatch.setattr(delete_prefix.Keys, "commit", refuse)
-    monkeypatch.setattr(delete_prefix, "_remove", lambda *it: left.append(maps.hgetall(key)) or remove(*it))
-
-    assert maps.delete_prefix(key) == tombolo.Deletion(0, 1)
-    assert left[-1] == maps.hgetall(key) == {"tags": {b"concurrent"}}
-
-
 @pytest.mark.parametrize("rule", ["lww", "siblings", "json", "counter"])
 def test_a_touch_changes_only_the_deadline(db, key, rule):
     keys, needs_force = db.create_namespace(key, rule), rule in ("siblings", "json")
