@@ -221,15 +221,27 @@ impl<'a> Archive<'a> {
         sleep(time).await;
     }
 
+    async fn backups(&self) -> anyhow::Result<Vec<Value>> {
+        let list = self.run(&self.region, &["backup", "list", &self.place, "-o", "json"]).await?;
+        Ok(serde_json::from_value(serde_json::from_slice::<Value>(&list)?["backups"].take())?)
+    }
+
     /// The first and the last time of each period that can be restored.
     async fn periods(&self) -> anyhow::Result<Vec<(SystemTime, SystemTime)>> {
-        let list = self.run(&self.region, &["backup", "list", &self.place, "-o", "json"]).await?;
-        let list: Value = serde_json::from_slice(&list)?;
-        let period = |backup: &Value| {
-            let time = |name| humantime::parse_rfc3339(backup["restorable"][name].as_str()?).ok();
-            time("from").zip(time("until"))
+        Ok(self.backups().await?.iter().filter_map(restorable).collect())
+    }
+
+    /// Whether the archive goes on after a time that it cannot restore.
+    async fn has_gap_at(&self, time: SystemTime) -> anyhow::Result<bool> {
+        let backups = self.backups().await?;
+        let is_later = |backup: &Value| match restorable(backup) {
+            Some((from, _)) => time < from,
+            // A backup with the time of a fast clock restores no time until the other regions' clocks reach it.
+            None => self.has_wrong_clock.get() && Some(time) < time_of(&backup["completeTime"]),
         };
-        Ok(list["backups"].as_array().into_iter().flatten().filter_map(period).collect())
+        let mut periods = backups.iter().filter_map(restorable);
+        Ok(backups.iter().any(is_later)
+            && !periods.any(|(from, until)| (from..=until).contains(&time)))
     }
 
     async fn client(&self, region: &str, rng: &mut StdRng) -> anyhow::Result<Client> {
@@ -355,6 +367,15 @@ impl<'a> Archive<'a> {
         }
         Ok(())
     }
+}
+
+fn time_of(text: &Value) -> Option<SystemTime> {
+    humantime::parse_rfc3339(text.as_str()?).ok()
+}
+
+/// The first and the last time that a listed backup can restore.
+fn restorable(backup: &Value) -> Option<(SystemTime, SystemTime)> {
+    time_of(&backup["restorable"]["from"]).zip(time_of(&backup["restorable"]["until"]))
 }
 
 impl<'a> Actor<'a> {
@@ -557,10 +578,7 @@ impl<'a> Actor<'a> {
             let Err(error) = actor.attempt(To::Region(&archive.region), &line).await else {
                 return Ok(None);
             };
-            let periods = archive.periods().await?;
-            let is_in_gap = periods.iter().any(|&(from, _)| time < from)
-                && !periods.iter().any(|&(from, until)| (from..=until).contains(&time));
-            if is_in_gap { Ok(Some(error)) } else { Err(error) }
+            if archive.has_gap_at(time).await? { Ok(Some(error)) } else { Err(error) }
         };
         if let Some(refusal) = self.until(restore).await {
             self.notes.push("refused".to_owned());
