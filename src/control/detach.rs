@@ -31,7 +31,7 @@ impl Control {
     pub async fn give_up_other_regions(&self) -> Result<bool, CatalogError> {
         let (topology, shard) = (self.shards.topology(), self.shards.catalog_shard());
         // Until then, the catalog may lack regions that are in the Raft log.
-        let has_started = shard.is_trusted();
+        let has_started = shard.trust().is_trusted();
         self.shards.reload_catalog()?;
         let mut others = topology.others();
         others.retain(|region| region.member().state != MemberState::Removed);

@@ -20,6 +20,7 @@ mod supervisor;
 use std::{fmt, sync::Arc};
 
 use tombolo_shard::Shards;
+use tombolo_upkeep::Upkeep;
 
 pub use self::{
     catalog::{
@@ -27,7 +28,7 @@ pub use self::{
         PolicyOutcome, policy_etag,
     },
     placement::{NodesError, OtherNodes, Placement, ShardFacts, Unanswered},
-    policy::{PolicyRollout, Purges},
+    policy::PolicyRollout,
     split::{ShardSplit, SplitPhase, SplitProgress, SplitStep, Splits},
     supervisor::{DropStep, Supervisor, deleted_shards},
 };
@@ -36,13 +37,14 @@ pub use self::{
 #[derive(Clone)]
 pub struct Control {
     pub shards: Shards,
+    pub upkeep: Upkeep,
     pub placement: Arc<Placement>,
     pub catalog: Arc<CatalogWriter>,
     pub splits: Arc<Splits>,
     pub policies: Arc<PolicyRollout>,
 }
 
-tombolo_tasks::thread_safe!(Control { shards, placement, catalog, splits, policies });
+tombolo_tasks::thread_safe!(Control { shards, upkeep, placement, catalog, splits, policies });
 
 impl fmt::Debug for Control {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -52,10 +54,12 @@ impl fmt::Debug for Control {
 
 impl Control {
     pub fn new(shards: Shards) -> Self {
+        let upkeep = Upkeep::new(&shards);
         let placement = Arc::new(Placement::new(shards.clone()));
         let catalog = Arc::new(CatalogWriter::new(Arc::clone(&placement)));
         let splits = Arc::new(Splits::new(Arc::clone(&placement)));
-        let policies = Arc::new(PolicyRollout::new(Arc::clone(&catalog)));
-        Self { shards, placement, catalog, splits, policies }
+        let policies =
+            Arc::new(PolicyRollout::new(Arc::clone(&catalog), Arc::clone(&upkeep.purges)));
+        Self { shards, upkeep, placement, catalog, splits, policies }
     }
 }

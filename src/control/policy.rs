@@ -3,11 +3,11 @@
 //! * `reconcile`: records the catalog's policies, and takes the steps that follow from them.
 //! * `reports`: brings each shard's progress to the catalog's leader.
 //! * `publish`: writes this region's progress to the catalog.
-//! * `erasure`: removes erased data from this node's files.
+//! * `key_erasures`: does the same for the erasures of keys.
 //!
 //! Not here: the rules ([`tombolo_core::policy`]), and how a shard obeys its policies (`tombolo-shard`).
 
-mod erasure;
+mod key_erasures;
 mod publish;
 mod reconcile;
 mod reports;
@@ -15,8 +15,8 @@ mod reports;
 use std::sync::Arc;
 
 use tombolo_shard::Shards;
+use tombolo_upkeep::Purges;
 
-pub use self::erasure::Purges;
 use self::reports::Inbox;
 use crate::catalog::CatalogWriter;
 
@@ -25,12 +25,12 @@ pub struct PolicyRollout {
     shards: Shards,
     catalog: Arc<CatalogWriter>,
     inbox: Inbox,
-    pub purges: Purges,
+    purges: Arc<Purges>,
 }
 
 impl PolicyRollout {
-    pub(crate) fn new(catalog: Arc<CatalogWriter>) -> Self {
+    pub(crate) fn new(catalog: Arc<CatalogWriter>, purges: Arc<Purges>) -> Self {
         let shards = catalog.shards.clone();
-        Self { purges: Purges::new(shards.clone()), shards, catalog, inbox: Inbox::default() }
+        Self { purges, shards, catalog, inbox: Inbox::default() }
     }
 }

@@ -140,7 +140,7 @@ impl Gate {
         self.check_unsplit(namespace).is_ok()
             && self.shard.policy(namespace).is_none_or(|recorded| {
                 recorded.stage == Stage::Holding
-                    && self.shard.counted(namespace).contains(&self.peer)
+                    && self.shard.holders().counted(namespace).contains(&self.peer)
             })
     }
 
@@ -152,7 +152,7 @@ impl Gate {
         if !recorded.stage.takes_repairs() {
             return Err(Closed::Stage(recorded.stage));
         }
-        let is_counted = self.shard.counted(namespace).contains(&self.peer);
+        let is_counted = self.shard.holders().counted(namespace).contains(&self.peer);
         is_counted.then(|| recorded.stamp()).ok_or(Closed::NotHolder)
     }
 

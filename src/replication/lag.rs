@@ -22,15 +22,15 @@ pub struct Lag {
 /// # Errors
 /// If the change log cannot be read.
 pub fn lag_of(shard: &Shard, namespace: NamespaceId, peer: RegionId) -> Result<Lag, ShardError> {
-    if !shard.is_holder(namespace, peer) || !shard.has_namespace(namespace) {
+    if !shard.holders().include(namespace, peer) || !shard.has_namespace(namespace) {
         return Ok(Lag::default());
     }
     let actor = shard.actor();
     let written = shard.frontier(namespace).get(actor);
-    let acknowledged = match shard.confirmed(namespace, shard.actor_of(peer)) {
+    let acknowledged = match shard.peer_regions().confirmed(namespace, shard.actor_of(peer)) {
         Some(frontier) => frontier.get(actor),
         None if written == 0 => 0,
-        None => shard.trimmed_for_all(namespace)?,
+        None => shard.risk().trimmed_for_all(namespace)?,
     };
     if written <= acknowledged {
         return Ok(Lag::default());
@@ -38,7 +38,8 @@ pub fn lag_of(shard: &Shard, namespace: NamespaceId, peer: RegionId) -> Result<L
     let events =
         shard.write_range(namespace, actor, acknowledged, written).share(shard.topology().tree());
     // An atomic batch is one change. A peer has all of it or nothing.
-    let seconds = shard.age_of(namespace, Dot { actor, seq: acknowledged + 1 })?.as_secs_f64();
+    let seconds =
+        shard.risk().age_of(namespace, Dot { actor, seq: acknowledged + 1 })?.as_secs_f64();
     let bytes = shard.store().log_bytes_from(namespace, actor, acknowledged + 1)?;
     Ok(Lag { events, seconds, bytes })
 }

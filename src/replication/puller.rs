@@ -306,7 +306,8 @@ impl Puller {
         pulls_others: bool,
     ) -> BTreeMap<NamespaceId, Arc<Namespace>> {
         let gate = self.gate();
-        let is_shared = |id| self.shard.holds(id) && self.shard.is_holder(id, self.peer.id);
+        let is_shared =
+            |id| self.shard.policies().holds(id) && self.shard.holders().include(id, self.peer.id);
         namespaces.retain(|&id, _| {
             self.awaits_data(id).is_some()
                 || gate.pulls(id)
@@ -355,7 +356,7 @@ impl Puller {
             };
         let source = contact.handshake.peer;
         *progress = Progress::Opened;
-        self.shard.record_contact(self.peer.id, contact.catalog_frontiers());
+        self.shard.trust().record_contact(self.peer.id, contact.catalog_frontiers());
         if self.shard.own_member().state.is_joining() {
             drop((requests, stream, copying.take()));
             return self.seed(address, &contact).await;

@@ -123,7 +123,7 @@ impl ChangeSender {
         let shard = self.gate.shard.clone();
         let mut frontiers = shard.store().watch_frontiers();
         let mut policies = shard.store().watch_policies();
-        let mut urgent = shard.watch_urgent();
+        let mut urgent = shard.policies().watch_urgent();
         let mut acknowledged = shard.peers().watch_acknowledged();
         let mut room = self.outbound.watch_room();
         let mut ticks = tokio::time::interval(FRONTIER_INTERVAL);

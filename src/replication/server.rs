@@ -271,7 +271,7 @@ fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenRes
         frontiers.clear();
     }
     let known = frontiers.into_iter().map(|(namespace, frontier)| {
-        let acknowledged = shard.confirmed(namespace, caller).unwrap_or_default();
+        let acknowledged = shard.peer_regions().confirmed(namespace, caller).unwrap_or_default();
         pb::NamespaceState {
             namespace: namespace.0,
             events: wire::encode_frontier(&frontier),
@@ -327,9 +327,9 @@ fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenRes
 /// Whether this region is regressed now. A new leader may not have applied its recovery yet.
 async fn has_regressed(shard: &Shard) -> bool {
     let (latest, deadline) = (Consistency::Linearizable, Instant::now() + CONNECT_TIMEOUT);
-    shard.check_not_regressed().is_err()
+    shard.trust().check_not_regressed().is_err()
         && shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await.is_ok()
-        && shard.check_not_regressed().is_err()
+        && shard.trust().check_not_regressed().is_err()
 }
 
 async fn first_message<T>(requests: &mut Streaming<T>) -> Result<T, Status> {
@@ -379,7 +379,7 @@ impl LinkService for LinkServer {
             identity: topology.region(caller.region).map(|to| link_identity(topology, own, &to)),
             link_addresses: topology.link_addresses(),
             is_regressed: own.state == MemberState::Regressed,
-            is_sound: catalog.is_trusted()
+            is_sound: catalog.trust().is_trusted()
                 && catalog.leader().is_some()
                 && matches!(own.state, MemberState::Active | MemberState::Recovering),
         }))
@@ -474,7 +474,7 @@ impl LinkService for LinkServer {
         let shard = self.led(id)?;
         if !NamespaceId(open.namespace).is_system() {
             // A new holder must not take an old disk image for all data.
-            shard.wait_for_start_check().await;
+            shard.trust().wait_for_start_check().await;
         }
         self.admit_copy(&shard, peer, is_joining)?;
         let gate = self.gate(shard, peer);

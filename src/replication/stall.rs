@@ -93,7 +93,7 @@ struct Allowance {
 
 impl Allowance {
     fn of(shard: &Shard, key: LinkKey) -> Self {
-        let allowance = shard.with_standing(key.namespace, |standing, _| {
+        let allowance = shard.holders().with_standing(key.namespace, |standing, _| {
             let (recorded, schedule) =
                 (standing.recorded, standing.recorded.version().settings.schedule);
             // Under a rate limit, a change may wait for any amount of its causes.

@@ -23,7 +23,7 @@ impl Shard {
         let command = ChangeAnnex { namespace, local: self.actor(), change };
         let command = Command::ChangeAnnex(Box::new(command));
         // After an erasure, not even the Raft log may have the command.
-        while self.stage_of(namespace).takes_repairs() {
+        while self.policies().stage_of(namespace).takes_repairs() {
             match self.propose(&command, deadline).await {
                 Err(ShardError::Overloaded { .. }) if Instant::now() < deadline => {}
                 result => return result.map(drop),
@@ -77,7 +77,7 @@ impl Shard {
         }
         self.change_annex(namespace, AnnexChange::CreateSecret(fresh), deadline).await?;
         let secret = self.stored_secret(namespace).await?;
-        secret.ok_or_else(|| self.refused(namespace, Refusal::Seeding))
+        secret.ok_or_else(|| self.policies().refused(namespace, Refusal::Seeding))
     }
 
     async fn stored_secret(&self, namespace: NamespaceId) -> Result<Option<Bytes>, ShardError> {
@@ -85,7 +85,7 @@ impl Shard {
         let entry = blocking(move || store.annex(namespace, AnnexKey::Secret)).await?;
         self.check_unsealed(namespace)?;
         self.check_open()?;
-        self.check_held(namespace)?;
+        self.policies().check_held(namespace)?;
         Ok(if let Some(AnnexEntry::Secret(secret)) = entry { Some(secret) } else { None })
     }
 }

@@ -124,14 +124,27 @@ impl Queue {
     }
 }
 
+/// One shard's share of commits over several shards.
+#[derive(Clone, Copy)]
+pub struct Commits<'a> {
+    pub(crate) shard: &'a Shard,
+    queue: &'a Queue,
+}
+
 impl Shard {
+    pub fn commits(&self) -> Commits<'_> {
+        Commits { shard: self, queue: &self.inner.queue }
+    }
+}
+
+impl<'a> Commits<'a> {
     /// Proposes a step. With `waits`, a part first waits for the locks on its keys. A part that only needs another
     /// attempt gets [`Vote::Locked`], and the only refusal among the votes is [`Rejection::ContextAhead`].
     ///
     /// # Errors
-    /// As [`write`](Self::write). A `Decide` that fails may have recorded the verdict "aborted".
+    /// As [`write`](crate::Shard::write). A `Decide` that fails may have recorded the verdict "aborted".
     pub async fn step(
-        &self,
+        self,
         step: Step,
         waits: bool,
         deadline: Instant,
@@ -143,55 +156,55 @@ impl Shard {
     ///
     /// # Errors
     /// As [`step`](Self::step).
-    pub async fn step_in_turn<'a>(
-        &'a self,
+    pub async fn step_in_turn(
+        self,
         mut step: Step,
         mut turn: Turn<'a>,
         deadline: Instant,
     ) -> Result<(StepOutcome, Revision), ShardError> {
         loop {
             if !self.wait_for_turn(&step, &mut turn, deadline).await? {
-                return Ok((StepOutcome::LOCKED, self.applied_revision()));
+                return Ok((StepOutcome::LOCKED, self.shard.applied_revision()));
             }
             // A part passes the same load limits as other writes of clients.
             let start_by = step.part().map(|_| start_by(deadline));
             let _permit = match start_by {
                 Some(until) => {
-                    Some(self.wait_for_permit(step.to_command_bytes().len(), until).await?)
+                    Some(self.shard.wait_for_permit(step.to_command_bytes().len(), until).await?)
                 }
                 None => None,
             };
             // The wait may have been long.
             if self.holds_back(&step) {
-                return Ok((StepOutcome::LOCKED, self.applied_revision()));
+                return Ok((StepOutcome::LOCKED, self.shard.applied_revision()));
             }
             self.admit_step(&step, deadline).await?;
             self.prevent_second_finish(&mut step)?;
-            let mut now = self.clock().now();
+            let mut now = self.shard.clock().now();
             if let Step::Prepare { attempt, part, .. } | Step::Decide { attempt, part, .. } = &step
             {
-                self.clock().observe_own(attempt.time);
-                self.traces().add_local(part.write.time);
-                now = self.next_timestamp(deadline).await?;
+                self.shard.clock().observe_own(attempt.time);
+                self.shard.traces().add_local(part.write.time);
+                now = self.shard.next_timestamp(deadline).await?;
             }
-            step.stamp(self.actor(), now);
+            step.stamp(self.shard.actor(), now);
             if let Step::Prepare { part, .. } | Step::Decide { part, .. } = &mut step {
-                part.write.erased_until = self.erased_until(&part.write, part.write.time);
+                part.write.erased_until = self.shard.erased_until(&part.write, part.write.time);
             }
-            if self.is_sealed() {
-                return Err(self.split_error());
+            if self.shard.is_sealed() {
+                return Err(self.shard.split_error());
             }
             let bytes = step.to_command_bytes();
-            self.check_decodable(&bytes)?;
-            match self.propose_by(bytes, start_by, deadline).await? {
+            self.shard.check_decodable(&bytes)?;
+            match self.shard.propose_by(bytes, start_by, deadline).await? {
                 (Outcome::Step(it), _) if turn.waits && it.vote == Some(Vote::Locked) => {}
                 (Outcome::Step(outcome), revision) => {
                     return Ok((self.concluded(step.part(), *outcome)?, revision));
                 }
-                _ => self.pause(deadline).await,
+                _ => self.shard.pause(deadline).await,
             }
             if deadline <= Instant::now() {
-                return Err(ShardError::DeadlineExceeded { shard: self.id() });
+                return Err(ShardError::DeadlineExceeded { shard: self.shard.id() });
             }
         }
     }
@@ -200,8 +213,8 @@ impl Shard {
     ///
     /// # Errors
     /// As [`wait_without_parts`](Self::wait_without_parts).
-    pub async fn wait_for_turn<'a>(
-        &'a self,
+    pub async fn wait_for_turn(
+        self,
         step: &Step,
         Turn { waits, place }: &mut Turn<'a>,
         deadline: Instant,
@@ -210,7 +223,7 @@ impl Shard {
         else {
             return Ok(true);
         };
-        let (queue, write, parts) = (&self.inner.queue, &part.write, self.store().parts());
+        let (queue, write, parts) = (self.queue, &part.write, self.shard.store().parts());
         if parts.get(*attempt).is_some() {
             return Ok(true);
         }
@@ -226,42 +239,45 @@ impl Shard {
     }
 
     /// Whether a new part must give way to a command or a backup.
-    fn holds_back(&self, step: &Step) -> bool {
+    fn holds_back(self, step: &Step) -> bool {
         let (Step::Prepare { attempt, part, .. } | Step::Decide { attempt, part, .. }) = step
         else {
             return false;
         };
-        let (queue, parts) = (&self.inner.queue, self.store().parts());
+        let (queue, parts) = (self.queue, self.shard.store().parts());
         let is_held = matches!(step, Step::Prepare { .. })
-            && (queue.holds.holds_back(&part.write, &parts, self.clock().now())
-                || self.is_paused(part.write.namespace));
+            && (queue.holds.holds_back(&part.write, &parts, self.shard.clock().now())
+                || self.shard.is_paused(part.write.namespace));
         parts.get(*attempt).is_none()
             && (is_held || queue.stop_of(&parts, part.write.namespace).is_some())
     }
 
-    async fn admit_step(&self, step: &Step, deadline: Instant) -> Result<(), ShardError> {
+    async fn admit_step(self, step: &Step, deadline: Instant) -> Result<(), ShardError> {
         match step {
             Step::Prepare { part, .. } | Step::Decide { part, .. } => {
-                self.admit(&part.write, deadline).await
+                self.shard.admit(&part.write, deadline).await
             }
             // Its part gets dots. A region finishes its parts before it records its exclusion or a new policy.
-            Step::Finish { .. } => match self.require_checked(StartCheck::Compared, deadline).await
-            {
-                Err(ShardError::NotActive { member, .. }) if member.state.is_excluded() => Ok(()),
-                trusted => trusted,
-            },
+            Step::Finish { .. } => {
+                match self.shard.trust().require_checked(StartCheck::Compared, deadline).await {
+                    Err(ShardError::NotActive { member, .. }) if member.state.is_excluded() => {
+                        Ok(())
+                    }
+                    trusted => trusted,
+                }
+            }
             Step::Resolve(_) | Step::Forget(_) | Step::Confirm(_) => Ok(()),
         }
     }
 
     fn concluded(
-        &self,
+        self,
         part: Option<&Part>,
         mut outcome: StepOutcome,
     ) -> Result<StepOutcome, ShardError> {
         outcome.vote = match (outcome.vote, part) {
             (Some(Vote::Done(results)), _) => {
-                results.iter().for_each(|it| self.clock().observe_own(it.time));
+                results.iter().for_each(|it| self.shard.clock().observe_own(it.time));
                 Some(Vote::Done(results))
             }
             (ahead @ Some(Vote::Refused(Rejection::ContextAhead { .. })), _) => ahead,
@@ -273,7 +289,7 @@ impl Shard {
                 Some(Vote::Locked)
             }
             (Some(Vote::Refused(rejection)), Some(part)) => {
-                return Err(self.rejected(part.write.namespace, rejection));
+                return Err(self.shard.rejected(part.write.namespace, rejection));
             }
             (vote, _) => vote,
         };
@@ -281,15 +297,15 @@ impl Shard {
     }
 
     /// Proposes no new `Prepare` for this long, unless a part is stuck.
-    pub fn hold_prepares(&self, span: Duration) {
-        self.inner.queue.holds.hold_all_for(span);
+    pub fn hold_prepares(self, span: Duration) {
+        self.queue.holds.hold_all_for(span);
     }
 
     /// Waits until this replica has no prepared part.
     ///
     /// # Errors
     /// [`ShardError::Locked`] at the deadline, or if the replica closes.
-    pub async fn wait_without_parts(&self, deadline: Instant) -> Result<(), ShardError> {
+    pub async fn wait_without_parts(self, deadline: Instant) -> Result<(), ShardError> {
         self.wait_for_parts(|parts| parts.iter().next().map(|it| it.0), deadline).await
     }
 
@@ -298,19 +314,19 @@ impl Shard {
     /// # Errors
     /// As [`wait_without_parts`](Self::wait_without_parts).
     pub async fn wait_for_writers(
-        &self,
+        self,
         (namespace, rule): (NamespaceId, Rule),
         keys: &[Bytes],
         deadline: Instant,
     ) -> Result<(), ShardError> {
-        let (parts, mut awaited) = (self.store().parts(), Vec::new());
+        let (parts, mut awaited) = (self.shard.store().parts(), Vec::new());
         for key in keys {
             let Some(holder) = parts.holder_of(namespace, key) else { continue };
             // A check may have seen a value that has expired since.
             let can_expire = |it: Record| it.last_expiry(HybridTime::MAX) != HybridTime::ZERO;
             if parts.writer_of(namespace, key).is_some()
                 || rule.is_typed()
-                || self.record(namespace, key).await?.is_some_and(can_expire)
+                || self.shard.record(namespace, key).await?.is_some_and(can_expire)
             {
                 awaited.push(holder);
             }
@@ -323,17 +339,17 @@ impl Shard {
     /// # Errors
     /// As [`wait_without_parts`](Self::wait_without_parts).
     pub async fn wait_for_present_parts(
-        &self,
+        self,
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<(), ShardError> {
-        let parts = self.store().parts();
+        let parts = self.shard.store().parts();
         let present = parts.iter().filter(|(_, it)| it.part.write.namespace == namespace);
         self.wait_finished(&Vec::from_iter(present.map(|it| it.0)), deadline).await
     }
 
     async fn wait_finished(
-        &self,
+        self,
         attempts: &[Attempt],
         deadline: Instant,
     ) -> Result<(), ShardError> {
@@ -343,42 +359,42 @@ impl Shard {
 
     /// Waits until a client's write can be proposed. Later parts with its keys wait until the result is dropped.
     pub(crate) async fn wait_for_keys(
-        &self,
+        self,
         write: &Write,
         deadline: Instant,
-    ) -> Result<Place<'_>, ShardError> {
-        let place = self.inner.queue.enter_for(write);
+    ) -> Result<Place<'a>, ShardError> {
+        let place = self.queue.enter_for(write);
         self.wait_for_parts(|parts| self.obstacle_to(write, parts), deadline).await.map(|()| place)
     }
 
     /// Whether a client's write must [wait](Self::wait_for_keys).
-    pub(crate) fn is_obstructed(&self, write: &Write) -> bool {
-        self.obstacle_to(write, &self.store().parts()).is_some()
+    pub(crate) fn is_obstructed(self, write: &Write) -> bool {
+        self.obstacle_to(write, &self.shard.store().parts()).is_some()
     }
 
-    fn obstacle_to(&self, write: &Write, parts: &Parts) -> Option<Attempt> {
-        parts.holder_of_any(write).or_else(|| self.inner.queue.stop_of(parts, write.namespace))
+    fn obstacle_to(self, write: &Write, parts: &Parts) -> Option<Attempt> {
+        parts.holder_of_any(write).or_else(|| self.queue.stop_of(parts, write.namespace))
     }
 
     /// Holds back the new parts that would obstruct a command.
-    pub(crate) fn hold_for(&self, command: &Command) -> Hold<'_> {
-        self.inner.queue.holds.begin(Scope::of(command))
+    pub(crate) fn hold_for(self, command: &Command) -> Hold<'a> {
+        self.queue.holds.begin(Scope::of(command))
     }
 
     /// The same if a part obstructs the command now. That continues the hold of an earlier attempt without a gap.
-    pub(crate) fn hold_if_obstructed(&self, command: &Command) -> Option<Hold<'_>> {
-        let store = self.store();
+    pub(crate) fn hold_if_obstructed(self, command: &Command) -> Option<Hold<'a>> {
+        let store = self.shard.store();
         (store.has_parts() && obstacle_of(&store.parts(), command).is_some())
             .then(|| self.hold_for(command))
     }
 
     /// Waits until no part obstructs a command. The caller [holds back](Self::hold_for) new ones.
     pub(crate) async fn wait_unobstructed(
-        &self,
+        self,
         command: &Command,
         deadline: Instant,
     ) -> Result<(), ShardError> {
-        let queue = &self.inner.queue;
+        let queue = self.queue;
         // Otherwise a region would write on although it is fenced, or no longer the home.
         let scope = match command {
             Command::RecordPolicy(it) => Some(Some(it.policy.version.namespace)),
@@ -394,7 +410,7 @@ impl Shard {
     }
 
     async fn wait_for_parts(
-        &self,
+        self,
         obstacle: impl Fn(&Parts) -> Option<Attempt>,
         deadline: Instant,
     ) -> Result<(), ShardError> {
@@ -403,27 +419,27 @@ impl Shard {
 
     /// Cancellation safe: it only waits.
     async fn wait_until(
-        &self,
+        self,
         obstacle: impl Fn(&Parts) -> Option<Attempt>,
         is_next: impl Fn() -> bool,
         deadline: Instant,
     ) -> Result<(), ShardError> {
         let (mut applied, mut queue) =
-            (self.store().watch_applied(), self.inner.queue.waiters.subscribe());
+            (self.shard.store().watch_applied(), self.queue.waiters.subscribe());
         loop {
-            let parts = self.store().parts();
+            let parts = self.shard.store().parts();
             let decider = obstacle(&parts).and_then(|it| parts.get(it)).map(|it| it.decider);
             if decider.is_none() && is_next() {
                 return Ok(());
             }
-            self.check_open()?;
-            self.group().expect_entries();
+            self.shard.check_open()?;
+            self.shard.group().expect_entries();
             tokio::select! {
                 Ok(()) = applied.changed() => {}
                 Ok(()) = queue.changed() => {}
-                error = self.out_of_entries() => return Err(error),
+                error = self.shard.out_of_entries() => return Err(error),
                 () = sleep_until(deadline) => {
-                    let (shard, map) = (self.id(), self.topology().splits.map());
+                    let (shard, map) = (self.shard.id(), self.shard.topology().splits.map());
                     return Err(match decider {
                         Some(hash) => ShardError::Locked { shard, decider: map.shard_of_hash(hash) },
                         None => ShardError::DeadlineExceeded { shard },

@@ -59,7 +59,7 @@ impl Circumstances {
             leadership,
             own: shard.own_member(),
             members: shard.store().members(),
-            is_trusted: shard.is_trusted(),
+            is_trusted: shard.trust().is_trusted(),
             is_sealed: shard.is_sealed(),
             has_data: shard.has_data(),
             levels: (topology.levels.of(topology.region), topology.written_level()),

@@ -76,20 +76,23 @@ impl Shard {
         }
         // An erased namespace, and the parent of a split, look empty.
         self.check_unsealed(id)?;
-        self.check_held(id)?;
+        self.policies().check_held(id)?;
         Ok((count, search.is_done() && folded.is_ok()))
     }
 
     /// Deletes the values that each record has up to its time.
-    pub(crate) async fn erase_records(
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn erase_records(
         &self,
         (namespace, rule): (NamespaceId, Rule),
         records: &[(Bytes, HybridTime)],
         deadline: Instant,
     ) -> Result<(), ShardError> {
         for records in records.chunks(RECORDS_PER_COMMAND) {
-            self.require_trusted(deadline).await?;
-            self.check_held(namespace)?;
+            self.trust().require_trusted(deadline).await?;
+            self.policies().check_held(namespace)?;
             let (actor, time) = (self.actor(), self.next_timestamp(deadline).await?);
             let erase = EraseRecords { namespace, rule, actor, time, records: records.to_vec() };
             if !self.execute(erase, deadline).await?.0 {

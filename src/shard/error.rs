@@ -9,7 +9,7 @@ use tombolo_core::{
 use tombolo_storage::StorageError;
 use tombolo_tasks::Failure;
 
-use crate::clock::ClockError;
+use crate::ClockError;
 
 /// A failed request to a shard. Nothing was written, except perhaps after
 /// [`Self::OutcomeUnknown`] and [`Self::SplitMidway`].

@@ -211,7 +211,8 @@ impl FeedReader<'_> {
     pub fn check(&self) -> Result<(), ShardError> {
         let Self { shard, namespace, .. } = *self;
         shard.check_unsealed(namespace)?;
-        let verdict = shard.check_active().and_then(|()| shard.check_still_held(namespace));
+        let verdict =
+            shard.check_active().and_then(|()| shard.policies().check_still_held(namespace));
         shard.check_open().and_then(|()| shard.check_not_rebuilding()).and(verdict)
     }
 

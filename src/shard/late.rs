@@ -46,7 +46,9 @@ pub struct StoredWrites {
 pub type Step = (Vec<StoredWrites>, Option<Bytes>);
 
 impl Shard {
-    pub(crate) fn stored_late_index(&self, id: NamespaceId) -> Result<LateIndex, StorageError> {
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn stored_late_index(&self, id: NamespaceId) -> Result<LateIndex, StorageError> {
         Ok(match self.store().annex(id, AnnexKey::LateIndex)? {
             Some(AnnexEntry::LateIndex(index)) => index,
             _ => LateIndex::default(),
@@ -62,7 +64,7 @@ impl Shard {
             return Ok(LateIndex::default());
         };
         let (mut index, writers) = (self.stored_late_index(namespace)?, &recorded.policy.writers);
-        for (epoch, cut) in self.takeovers(namespace) {
+        for (epoch, cut) in self.policies().takeovers(namespace) {
             // Without its homes, the writes of other prefixes would count as late.
             if epoch <= writers.epoch {
                 let homes = (epoch == writers.epoch).then(|| writers.homes.clone());

@@ -66,7 +66,7 @@ impl Shard {
         let changes = changes.await?;
         for step in changes.chunks(MARKS_PER_STEP) {
             // After an erasure, the ids must not enter the log.
-            if !self.stage_of(namespace).takes_repairs() {
+            if !self.policies().stage_of(namespace).takes_repairs() {
                 break;
             }
             let deadline = Instant::now() + STEP_TIMEOUT;

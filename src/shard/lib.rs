@@ -1,8 +1,9 @@
-//! Shards: writes, reads at a chosen consistency level, watches, and garbage collection.
+//! Shards: writes, reads at a chosen consistency level, commits over several shards, and watches.
 //!
 //! A [`Shard`] combines a Raft group, this node's replica of the data, and the node's clock. It
 //! assigns timestamps, proposes commands, waits for frontiers, and tracks the progress of other
-//! regions. [`Shards`] has the replicas of a node, and the catalog.
+//! regions. Its larger subjects have types of their own: [`Commits`], [`Trust`], [`ShardPolicies`], [`Holders`],
+//! [`PeerRegions`], [`WritesAtRisk`] and [`lease::Leases`]. [`Shards`] has the replicas of a node, and the catalog.
 //!
 //! Invariants:
 //! * This crate does not determine the effect of a write: `tombolo_core::execute` does, on every
@@ -10,18 +11,13 @@
 //! * Dropping the future of a write does not cancel it once it is proposed.
 //! * Only a leader assigns timestamps, and only if its clock agrees with most clocks of the region.
 //!
-//! Not here: gRPC (`tombolo-service`), links (`tombolo-replication`), Raft (`tombolo-consensus`), and changes of
-//! the catalog, placement and splits (`tombolo-control`).
+//! Not here: gRPC (`tombolo-service`), links (`tombolo-replication`), Raft (`tombolo-consensus`), background
+//! work on the data (`tombolo-upkeep`), and changes of the catalog, placement and splits (`tombolo-control`).
 
 mod annex;
-mod backfill;
 pub mod catalog;
 mod catch_up;
-mod clock;
-mod collect;
 mod commit;
-mod compact;
-mod config;
 mod damage;
 mod dirty_namespaces;
 mod duplicates;
@@ -31,6 +27,7 @@ mod feed;
 mod headroom;
 mod hub;
 mod in_place;
+mod index;
 pub mod late;
 mod ledger;
 mod leftover;
@@ -47,24 +44,22 @@ mod recheck;
 mod replicated;
 mod restock;
 mod restore;
+mod results;
 mod risk;
 mod role;
-mod scrub;
 mod shard;
 mod shards;
 mod sizes;
 mod split;
 mod status;
 mod stuck;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod trust;
 pub mod witnesses;
 mod write;
 
-pub use clock::{Clock, ClockError, NodeClock, RegionClock, RegionClockChange};
-pub use collect::{AppliedPart, CollectConfig, Collector, Confirmer, is_first};
-pub use commit::Turn;
-pub use compact::Compacted;
-pub use config::{ClockConfig, LedgerConfig, PlacementConfig};
+pub use commit::{Commits, Turn};
 pub use damage::Damage;
 pub use dirty_namespaces::DirtyNamespaces;
 pub use error::ShardError;
@@ -73,20 +68,24 @@ pub use headroom::Headroom;
 pub use hub::WatchHub;
 pub use merge::Settlement;
 pub use metrics::Timings;
-pub use peers::{Coverage, PeerFrontiers, PeerSplit, PeerSplits};
-pub use policy::{Urgent, lease};
+pub use peers::{Coverage, PeerFrontiers, PeerRegions, PeerSplit, PeerSplits};
+pub use policy::{ShardPolicies, Urgent, holders::Holders, lease};
 pub use quota::{Quota, QuotaKind, QuotaObstacle};
 pub use read::{Consistency, end_of_prefix};
-pub use readers::{register_reader, release_readers};
+pub use readers::{readers_of, register_reader, release_readers};
 pub use restore::Restore;
-pub use risk::{AtRisk, RiskSize};
+pub use results::{AppliedPart, KeptResults};
+pub use risk::{AtRisk, RiskSize, WritesAtRisk};
 pub use role::Role;
-pub use scrub::Scrubber;
 pub use shard::{Revision, Shard};
 pub use shards::{NotHere, Shards};
 pub use status::{QuotaSizes, ShardStatus};
 pub use stuck::STUCK_AGE;
 pub use tombolo_consensus::{Balancer, Disks, Fence, FitNodes, Leadership};
 pub use tombolo_core::command::WriteOutcome;
-pub use trust::StartCheck;
+pub use tombolo_topology::{
+    Clock, ClockConfig, ClockError, LedgerConfig, NodeClock, PlacementConfig, RegionClock,
+    RegionClockChange,
+};
+pub use trust::{StartCheck, Trust};
 pub use write::{WriteReply, WriteTraces};

@@ -97,6 +97,15 @@ impl Shard {
             shard.inner.lifetime.run(work).await;
         }
     }
+
+    /// Waits until this node's replica stops. Long waits should end then, so that they do not delay
+    /// the stop of the node.
+    ///
+    /// Cancellation safe: it only waits.
+    pub async fn wait_stopped(&self) {
+        let mut leadership = self.inner.group.leadership();
+        while leadership.changed().await.is_ok() {}
+    }
 }
 
 impl Shards {

@@ -95,7 +95,10 @@ impl Shard {
     }
 
     /// Whether a value that has expired by the wall clock may be deleted. Blocks on the disk.
-    pub(crate) fn may_expire(
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn may_expire(
         &self,
         namespace: NamespaceId,
         key: &[u8],

@@ -12,7 +12,7 @@ use tombolo_core::{
     policy::Recorded,
 };
 
-use crate::{collect::settles, error::ShardError, shard::Shard};
+use crate::{error::ShardError, shard::Shard};
 
 /// How an overdue conflict ends in a namespace with a merge function.
 #[derive(Clone, Debug)]
@@ -27,7 +27,7 @@ pub enum Settlement {
 
 impl Shard {
     /// Whether the recorded policy has a merge function, or the catalog's, which is recorded next.
-    pub(crate) fn has_merge_function(&self, namespace: NamespaceId) -> bool {
+    pub fn has_merge_function(&self, namespace: NamespaceId) -> bool {
         let listed = self.topology().policies.of(namespace);
         listed.is_some_and(|it| it.policy.version.settings.merge.is_some())
             || self.policy(namespace).is_some_and(|it| it.version().settings.merge.is_some())
@@ -39,7 +39,8 @@ impl Shard {
         let settings = &recorded.version().settings;
         let merges = settings.merge.is_some() && settings.hold_ms.is_some();
         let is_active = || !self.is_sealed() && self.own_member().state == MemberState::Active;
-        (merges && self.is_leader() && is_active() && settles(self, namespace)).then_some(recorded)
+        (merges && self.is_leader() && is_active() && self.holders().settles(namespace))
+            .then_some(recorded)
     }
 
     /// Proposes a settlement, and returns whether the result of a function was written. It is not if the
@@ -56,10 +57,10 @@ impl Shard {
         settlement: Settlement,
         deadline: Instant,
     ) -> Result<bool, ShardError> {
-        self.require_trusted(deadline).await?;
+        self.trust().require_trusted(deadline).await?;
         let (actor, time) = (self.actor(), self.next_timestamp(deadline).await?);
         // After an erasure, the key must not enter the log.
-        self.check_held(namespace)?;
+        self.policies().check_held(namespace)?;
         match settlement {
             Settlement::Merged { version, inputs, value } => {
                 let settle = SettleMerged { namespace, actor, time, version, key, inputs, value };

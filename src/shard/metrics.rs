@@ -1,4 +1,4 @@
-//! The metrics of a node's shards: sizes, garbage, ledgers, scrubbing, clocks, disk space and backups.
+//! The metrics of a node's shards: sizes, ledgers, clocks, disk space and backups.
 
 mod conflicts;
 mod timings;
@@ -7,21 +7,15 @@ mod waiting;
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 use tombolo_core::{HybridTime, NamespaceId, catalog::RegionBackups, clock_guard::ClockState};
-use tombolo_metrics::{Collector, Counter, DescriptorEncoder, Exposition};
+use tombolo_metrics::{Collector, DescriptorEncoder, Exposition};
 
 pub(crate) use self::timings::Arrivals;
 pub use self::timings::Timings;
-use crate::{collect::Garbage, quota::Refusals, shard::Shard, shards::Shards};
+use crate::{quota::Refusals, shard::Shard, shards::Shards};
 
-/// Counters of the collector, the scrubber and quotas.
+/// Counters that outlast the replicas.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Counts {
-    pub(crate) scrubbed_records: Counter,
-    pub(crate) scrubbed_damaged: Counter,
-    /// Conflicts removed from the ledger after its retention time.
-    pub(crate) conflicts_expired: Counter,
-    /// Conflicts removed earlier, to limit the ledger's size.
-    pub(crate) conflicts_over_budget: Counter,
     pub(crate) quota_refusals: Refusals,
     conflicts: conflicts::Recorded,
 }
@@ -36,18 +30,7 @@ impl Collector for Shards {
         self.write_waiting(&mut out)?;
         self.write_stuck_commits(&mut out)?;
         self.catalog_shard().inner.timings.write(self.topology(), &mut out)?;
-        self.write_cleanup(&mut out)?;
         self.write_clocks(&mut out)?;
-        out.metric(
-            "tombolo_scrub_records_total",
-            "Records read by scrubbing",
-            &self.counts.scrubbed_records,
-        )?;
-        out.metric(
-            "tombolo_scrub_damaged_total",
-            "Times scrubbing found a shard damaged",
-            &self.counts.scrubbed_damaged,
-        )?;
         out.gauge(
             "tombolo_damage_reports",
             "Damaged or disputed replicas and incomplete namespaces; 1 for an hour after damage that is healed",
@@ -148,43 +131,7 @@ impl Shards {
              leads",
             self.oldest_conflict_age().as_secs_f64(),
         )?;
-        let removed = [
-            (["age"], &self.counts.conflicts_expired),
-            (["size"], &self.counts.conflicts_over_budget),
-        ];
-        out.each(["reason"], removed).counter(
-            "tombolo_ledger_forgotten_total",
-            "Conflicts that this node, as a leader, removed from the ledger: for their age, or \
-             for its size",
-            |count| count.get(),
-        )?;
         Ok(())
-    }
-
-    fn write_cleanup(&self, out: &mut Exposition<'_>) -> fmt::Result {
-        out.each(["kind"], Garbage::ALL.map(|kind| ([kind.name()], self.cleanup.totals(kind))))
-            .gauge(
-                "tombolo_cleanup_backlog",
-                "Items that the last pass of garbage collection found and has not removed yet, in \
-                 shards that this node leads",
-                |totals| totals.backlog,
-            )?
-            .counter(
-                "tombolo_cleanup_removed_total",
-                "Items that this node, as a leader, removed by garbage collection",
-                |totals| totals.removed,
-            )?;
-        let compactor = &self.cleanup.compactor;
-        out.metric(
-            "tombolo_cleanup_reclaimable_bytes",
-            "Estimate of the removed data that is still in this node's table and blob files",
-            &compactor.removed_bytes,
-        )?;
-        out.metric(
-            "tombolo_cleanup_compactions_total",
-            "Compactions of a shard or a part of one, to free the space of removed data",
-            &compactor.compactions,
-        )
     }
 
     /// Zero if the ledger is empty.

@@ -9,7 +9,7 @@
 //! as soon as the peers' streams reconnect. Until then a peer counts as having nothing, so nothing
 //! is dropped too early. The children of a shard that has split begin in the same way. For figures and
 //! for the checks of links, the log also records the acknowledgements every few seconds
-//! ([`Shard::confirmed`]).
+//! ([`PeerRegions::confirmed`](crate::PeerRegions::confirmed)).
 
 mod cuts;
 mod splits;
@@ -92,21 +92,33 @@ pub struct PeerFrontiers {
     pub cuts: cuts::PeerCuts,
 }
 
+/// What the other regions have confirmed to one shard.
+#[derive(Clone, Copy)]
+pub struct PeerRegions<'a> {
+    shard: &'a Shard,
+}
+
 impl Shard {
+    pub const fn peer_regions(&self) -> PeerRegions<'_> {
+        PeerRegions { shard: self }
+    }
+}
+
+impl PeerRegions<'_> {
     /// The regions that must still prepare this shard before it is sealed. Only meaningful on the leader.
-    pub fn unprepared_regions(&self) -> Vec<RegionId> {
-        self.peers().splits.unprepared(self.present_peers())
+    pub fn unprepared(self) -> Vec<RegionId> {
+        self.shard.peers().splits.unprepared(self.present())
     }
 
     /// Whether a region that is not excluded has sealed this shard. Only meaningful on the leader.
-    pub fn has_sealed_peer(&self) -> bool {
-        self.peers().splits.has_seal(&self.present_peers())
+    pub fn has_any_sealed(self) -> bool {
+        self.shard.peers().splits.has_seal(&self.present())
     }
 
     /// What a region is known to have applied, also from before this node led the shard.
-    pub fn confirmed(&self, namespace: NamespaceId, region: Actor) -> Option<VersionVector> {
-        let recorded = self.store().confirmed(namespace, region);
-        self.peers().acknowledged(namespace, region).into_iter().chain(recorded).reduce(
+    pub fn confirmed(self, namespace: NamespaceId, region: Actor) -> Option<VersionVector> {
+        let recorded = self.shard.store().confirmed(namespace, region);
+        self.shard.peers().acknowledged(namespace, region).into_iter().chain(recorded).reduce(
             |mut all, it| {
                 all.join(&it);
                 all
@@ -115,27 +127,31 @@ impl Shard {
     }
 
     /// Records new acknowledgements in the log. Only on the leader.
-    pub(crate) async fn record_confirmed(
-        &self,
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn record_confirmed(
+        self,
         namespaces: &BTreeSet<NamespaceId>,
     ) -> Result<(), ShardError> {
-        let regions = Vec::from_iter(self.present_peers().into_iter().map(|it| self.actor_of(it)));
+        let regions = Vec::from_iter(self.present().into_iter().map(|it| self.shard.actor_of(it)));
         let record = |id| {
             let confirmed = regions.iter().filter_map(|&it| Some((it, self.confirmed(id, it)?)));
             let confirmed: BTreeMap<_, _> = confirmed.filter(|it| !it.1.is_empty()).collect();
             let is_new = confirmed
                 .iter()
-                .any(|(&region, it)| self.store().confirmed(id, region).as_ref() != Some(it));
-            (is_new && self.has_namespace(id))
-                .then(|| self.change_integrity(id, IntegrityChange::Confirm(confirmed)))
+                .any(|(&region, it)| self.shard.store().confirmed(id, region).as_ref() != Some(it));
+            (is_new && self.shard.has_namespace(id))
+                .then(|| self.shard.change_integrity(id, IntegrityChange::Confirm(confirmed)))
         };
-        let with_data = namespaces.iter().copied().filter(|&id| !self.frontier(id).is_empty());
+        let with_data =
+            namespaces.iter().copied().filter(|&id| !self.shard.frontier(id).is_empty());
         try_join_all(with_data.filter_map(record)).await.map(drop)
     }
 
-    fn present_peers(&self) -> Vec<RegionId> {
-        let members = self.store().members();
-        let others = self.topology().others().into_iter().map(|region| region.id);
+    fn present(self) -> Vec<RegionId> {
+        let members = self.shard.store().members();
+        let others = self.shard.topology().others().into_iter().map(|region| region.id);
         others.filter(|&it| !members.get(it).state.is_excluded()).collect()
     }
 }

@@ -3,21 +3,23 @@
 //!
 //! * `holders`: the regions that count for a namespace.
 //! * `lease`: the confirmations that a region needs under `read_only`.
+//! * `stable`: what all holders have applied.
 //! * `waits`: the regions that requests wait for.
 //!
 //! Not here: the rules ([`tombolo_core::policy`]), and their rollout (`tombolo-control`).
 
-mod holders;
+pub(crate) mod holders;
 pub mod lease;
+mod stable;
 pub(crate) mod waits;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::{sync::watch, time::Instant};
 use tombolo_core::{
-    Command, NamespaceId, VersionVector,
+    Actor, Command, NamespaceId, VersionVector,
     command::{RecordPolicy, TakeStep, Write},
-    policy::{NamespacePolicy, Next, Recorded, Refusal, Stage, Stamp, Step},
+    policy::{Epoch, EpochKind, NamespacePolicy, Next, Recorded, Refusal, Stage, Stamp, Step},
 };
 
 use crate::{error::ShardError, shard::Shard};
@@ -28,7 +30,17 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 /// For each namespace, the changes that links send without regard to its schedule.
 pub type Urgent = BTreeMap<NamespaceId, VersionVector>;
 
+/// How one shard obeys the policies of its namespaces.
+#[derive(Clone, Copy)]
+pub struct ShardPolicies<'a> {
+    shard: &'a Shard,
+}
+
 impl Shard {
+    pub const fn policies(&self) -> ShardPolicies<'_> {
+        ShardPolicies { shard: self }
+    }
+
     /// The policy that this shard obeys; `None` if every region holds and writes the namespace. Until
     /// the shard has recorded the catalog's first one, it has the stage `Suspended`.
     pub fn policy(&self, namespace: NamespaceId) -> Option<Arc<Recorded>> {
@@ -37,25 +49,27 @@ impl Shard {
             Some(Arc::new(Recorded::new(policy, self.actor(), Stage::Suspended)))
         })
     }
+}
 
-    pub fn stage_of(&self, namespace: NamespaceId) -> Stage {
-        self.policy(namespace).map_or(Stage::Holding, |recorded| recorded.stage)
+impl ShardPolicies<'_> {
+    pub fn stage_of(self, namespace: NamespaceId) -> Stage {
+        self.shard.policy(namespace).map_or(Stage::Holding, |recorded| recorded.stage)
     }
 
     /// Whether this replica has all data of a namespace, and is not leaving it.
-    pub fn holds(&self, namespace: NamespaceId) -> bool {
+    pub fn holds(self, namespace: NamespaceId) -> bool {
         self.stage_of(namespace) == Stage::Holding
     }
 
     /// Whether this replica has carried out the catalog's policy of a namespace. No step is then due, and
     /// its progress stays the same, until a policy, a region's progress or a membership changes.
-    pub fn has_carried_out(&self, namespace: NamespaceId) -> bool {
-        if self.is_retired() {
+    pub fn has_carried_out(self, namespace: NamespaceId) -> bool {
+        if self.shard.is_retired() {
             return true;
         }
-        let listed = self.topology().policies.of(namespace);
-        let Some(recorded) = self.store().policy(namespace) else { return listed.is_none() };
-        let rests = self.with_standing(namespace, |it, _| {
+        let listed = self.shard.topology().policies.of(namespace);
+        let Some(recorded) = self.shard.store().policy(namespace) else { return listed.is_none() };
+        let rests = self.shard.holders().with_standing(namespace, |it, _| {
             it.next() == Next::Rest && it.uncovered_leavers().is_empty()
         });
         matches!(recorded.stage, Stage::Holding | Stage::Absent)
@@ -66,26 +80,27 @@ impl Shard {
     }
 
     /// The stamp of the policy that this replica has recorded.
-    pub fn stamp(&self, namespace: NamespaceId) -> Stamp {
-        self.store().policy(namespace).map_or(Stamp::ZERO, |recorded| recorded.stamp())
+    pub fn stamp(self, namespace: NamespaceId) -> Stamp {
+        self.shard.store().policy(namespace).map_or(Stamp::ZERO, |recorded| recorded.stamp())
     }
 
-    /// Like [`policy`](Self::policy), after a short wait if the shard is about to record its first one.
+    /// Like [`policy`](crate::Shard::policy), after a short wait if the shard is about to record its first one.
     ///
     /// Cancellation safe: it only waits.
     pub async fn settled_policy(
-        &self,
+        self,
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Option<Arc<Recorded>> {
-        let policy = self.policy(namespace)?;
-        if policy.stage != Stage::Suspended || self.topology().lacks_encryption_for(namespace) {
+        let policy = self.shard.policy(namespace)?;
+        if policy.stage != Stage::Suspended || self.shard.topology().lacks_encryption_for(namespace)
+        {
             return Some(policy);
         }
-        let mut recorded = self.store().watch_policies();
+        let mut recorded = self.shard.store().watch_policies();
         let first = async {
-            while self.store().policy(namespace).is_none() {
-                self.group().expect_entries();
+            while self.shard.store().policy(namespace).is_none() {
+                self.shard.group().expect_entries();
                 if recorded.changed().await.is_err() {
                     return;
                 }
@@ -93,16 +108,16 @@ impl Shard {
         };
         // If it takes longer, the caller finds the namespace suspended.
         let until = deadline.min(Instant::now() + RECORD_TIMEOUT);
-        let is_catalog = self.id() == self.topology().catalog_shard();
+        let is_catalog = self.shard.id() == self.shard.topology().catalog_shard();
         let wait = async {
             // Cancellation safe: both branches only wait.
             tokio::select! {
                 _ = tokio::time::timeout_at(until, first) => {}
-                _ = self.sealed(), if !is_catalog => {}
+                _ = self.shard.sealed(), if !is_catalog => {}
             }
         };
         Box::pin(wait).await;
-        self.policy(namespace)
+        self.shard.policy(namespace)
     }
 
     /// Checks that this replica may serve reads of a namespace. To be sure that what was read is
@@ -110,8 +125,8 @@ impl Shard {
     ///
     /// # Errors
     /// [`ShardError::Refused`].
-    pub fn check_held(&self, namespace: NamespaceId) -> Result<(), ShardError> {
-        let verdict = self.policy(namespace).map_or(Ok(()), |recorded| recorded.check_read());
+    pub fn check_held(self, namespace: NamespaceId) -> Result<(), ShardError> {
+        let verdict = self.shard.policy(namespace).map_or(Ok(()), |recorded| recorded.check_read());
         verdict.map_err(|refusal| self.refused(namespace, refusal))
     }
 
@@ -120,34 +135,34 @@ impl Shard {
     ///
     /// # Errors
     /// [`ShardError::Refused`].
-    pub fn check_still_held(&self, namespace: NamespaceId) -> Result<(), ShardError> {
-        let verdict = self.store().policy(namespace).map_or(Ok(()), |it| it.check_read());
+    pub fn check_still_held(self, namespace: NamespaceId) -> Result<(), ShardError> {
+        let verdict = self.shard.store().policy(namespace).map_or(Ok(()), |it| it.check_read());
         verdict.map_err(|refusal| self.refused(namespace, refusal))
     }
 
     /// Waits until [`check_still_held`](Self::check_still_held) fails, and returns its error.
     ///
     /// Cancellation safe: it only waits.
-    pub async fn wait_not_held(&self, namespace: NamespaceId) -> ShardError {
-        let mut changes = self.store().watch_policies();
+    pub async fn wait_not_held(self, namespace: NamespaceId) -> ShardError {
+        let mut changes = self.shard.store().watch_policies();
         loop {
             if let Err(refusal) = self.check_still_held(namespace) {
                 return refusal;
             }
             if changes.changed().await.is_err() {
-                return ShardError::Stopped { shard: self.id() };
+                return ShardError::Stopped { shard: self.shard.id() };
             }
         }
     }
 
     /// A sealed shard leaves the verdict to its children. That of the catalog still knows the holders.
-    pub fn refused(&self, namespace: NamespaceId, refusal: Refusal) -> ShardError {
-        let is_current = self.id() == self.topology().catalog_shard()
+    pub fn refused(self, namespace: NamespaceId, refusal: Refusal) -> ShardError {
+        let is_current = self.shard.id() == self.shard.topology().catalog_shard()
             && matches!(refusal, Refusal::NotHolder | Refusal::Seeding);
-        if !is_current && let Err(split) = self.check_unsealed(namespace) {
+        if !is_current && let Err(split) = self.shard.check_unsealed(namespace) {
             return split;
         }
-        ShardError::Refused { shard: self.id(), namespace, refusal }
+        ShardError::Refused { shard: self.shard.id(), namespace, refusal }
     }
 
     /// Refuses a write before it enters the log, which a region that holds nothing must not even have.
@@ -155,26 +170,31 @@ impl Shard {
     ///
     /// Cancellation safe: it only reads.
     pub(crate) async fn admit_write(
-        &self,
+        self,
         write: &Write,
         deadline: Instant,
     ) -> Result<(), ShardError> {
         let namespace = write.namespace;
         let Some(recorded) = self.settled_policy(namespace, deadline).await else { return Ok(()) };
         recorded.check_read().map_err(|refusal| self.refused(namespace, refusal))?;
-        if !self.is_leader() {
-            return Err(ShardError::NotLeader { shard: self.id(), leader: self.leader() });
+        if !self.shard.is_leader() {
+            return Err(ShardError::NotLeader {
+                shard: self.shard.id(),
+                leader: self.shard.leader(),
+            });
         }
         let verdict = match recorded.check_commit(write) {
-            Ok(()) if self.topology().lacks_encryption_for(namespace) => Err(Refusal::Seeding),
-            Ok(()) => self.leases().check_confirmed(&recorded, deadline).await,
+            Ok(()) if self.shard.topology().lacks_encryption_for(namespace) => {
+                Err(Refusal::Seeding)
+            }
+            Ok(()) => self.shard.leases().check_confirmed(&recorded, deadline).await,
             refused => refused,
         };
         let Err(refusal) = verdict else { return Ok(()) };
         if let Some(request) = write.request {
             // A new leader may not have applied the first attempt yet.
-            self.prepare_read(namespace, &crate::Consistency::Linearizable, deadline).await?;
-            if self.request_result(request).await?.is_some() {
+            self.shard.prepare_read(namespace, &crate::Consistency::Linearizable, deadline).await?;
+            if self.shard.request_result(request).await?.is_some() {
                 return Ok(());
             }
         }
@@ -186,16 +206,16 @@ impl Shard {
     /// # Errors
     /// See [`ShardError`]. Safe to repeat.
     pub async fn record_policy(
-        &self,
+        self,
         policy: NamespacePolicy,
         is_complete: bool,
         deadline: Instant,
     ) -> Result<(), ShardError> {
         let (namespace, stamp) = (policy.version.namespace, policy.stamp());
-        let command = RecordPolicy { local: self.actor(), policy, is_complete };
-        self.propose(&Command::RecordPolicy(Box::new(command)), deadline).await?;
+        let command = RecordPolicy { local: self.shard.actor(), policy, is_complete };
+        self.shard.propose(&Command::RecordPolicy(Box::new(command)), deadline).await?;
         let stage = self.stage_of(namespace).name();
-        tracing::info!(shard = %self.id(), %namespace, %stamp, stage, "recorded a policy");
+        tracing::info!(shard = %self.shard.id(), %namespace, %stamp, stage, "recorded a policy");
         Ok(())
     }
 
@@ -204,34 +224,67 @@ impl Shard {
     /// # Errors
     /// See [`ShardError`]. Safe to repeat.
     pub async fn take_step(
-        &self,
+        self,
         recorded: &Recorded,
         step: Step,
         deadline: Instant,
     ) -> Result<bool, ShardError> {
         let (namespace, local) = (recorded.version().namespace, recorded.local);
         let command = TakeStep { namespace, local, stamp: recorded.stamp(), step: step.clone() };
-        let (is_taken, _) = self.execute(command, deadline).await?;
+        let (is_taken, _) = self.shard.execute(command, deadline).await?;
         if is_taken {
             let stage = self.stage_of(namespace).name();
-            tracing::info!(shard = %self.id(), %namespace, ?step, stage, "advanced a namespace");
+            tracing::info!(shard = %self.shard.id(), %namespace, ?step, stage, "advanced a namespace");
         }
         Ok(is_taken)
     }
 
     /// Lets the links send the present changes of a namespace at once, because someone waits for them.
     /// Only effective on the leader.
-    pub fn send_at_once(&self, namespace: NamespaceId) {
-        if self.store().policy(namespace).is_some() {
-            let frontier = self.frontier(namespace);
-            self.inner.urgent.send_if_modified(|urgent| {
+    pub fn send_at_once(self, namespace: NamespaceId) {
+        if self.shard.store().policy(namespace).is_some() {
+            let frontier = self.shard.frontier(namespace);
+            self.shard.inner.urgent.send_if_modified(|urgent| {
                 urgent.insert(namespace, frontier.clone()).is_none_or(|old| old != frontier)
             });
         }
     }
 
     /// Watches the changes that [`send_at_once`](Self::send_at_once) has asked for.
-    pub fn watch_urgent(&self) -> watch::Receiver<Urgent> {
-        self.inner.urgent.subscribe()
+    pub fn watch_urgent(self) -> watch::Receiver<Urgent> {
+        self.shard.inner.urgent.subscribe()
+    }
+
+    /// The last failover of each region: its epoch, and the writes that the region had when it opened.
+    pub fn takeovers(self, namespace: NamespaceId) -> Vec<(Epoch, VersionVector)> {
+        let own = self.shard.store().policy(namespace).and_then(|it| it.takeover.clone());
+        let listed = self.shard.topology().policies.of(namespace);
+        let progress = listed.iter().flat_map(|listed| listed.progress.values());
+        let published = progress.filter_map(|it| {
+            it.shard(self.shard.topology().tree(), self.shard.id())?.takeover.clone()
+        });
+        published.chain(own).collect()
+    }
+
+    /// Whether an executed write of a key, with these events, may be unknown to a home that has opened since. See
+    /// [`tombolo_core::command::Write::merges`].
+    pub fn may_be_late(
+        self,
+        (namespace, key): (NamespaceId, &[u8]),
+        merges: bool,
+        events: &VersionVector,
+    ) -> bool {
+        let Some(recorded) = self.shard.store().policy(namespace) else { return false };
+        let writers = &recorded.policy.writers;
+        let Some(home) = writers.homes.of(key) else { return false };
+        let is_new =
+            |(actor, seq): (Actor, u64)| actor.region == home && recorded.cut.get(actor) < seq;
+        if events.iter().any(is_new) || (merges && home == recorded.local.region) {
+            return false;
+        }
+        let takeovers = self.takeovers(namespace);
+        let was_handed_over = writers.epoch.kind() == EpochKind::Planned && !writers.needs_majority;
+        let is_cut_known = takeovers.iter().any(|(epoch, _)| *epoch == writers.epoch);
+        !(was_handed_over || is_cut_known) || takeovers.iter().any(|it| !it.1.covers_all(events))
     }
 }

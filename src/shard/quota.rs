@@ -216,7 +216,7 @@ impl Shards {
     /// The other regions whose expired values this one deletes, because it needs the room and their own
     /// deletions do not arrive. Otherwise it leaves that to them, so that a wrong clock here cannot delete
     /// their values early.
-    pub(crate) fn regions_to_expire(&self, shard: &Shard, namespace: &Namespace) -> Vec<RegionId> {
+    pub fn regions_to_expire(&self, shard: &Shard, namespace: &Namespace) -> Vec<RegionId> {
         let policy = shard.policy(namespace.id);
         let settings = policy.as_ref().map(|it| &it.version().settings);
         let is_tight = |Quota { kind, limit, used }| {
@@ -235,7 +235,7 @@ impl Shards {
         };
         let frontier = shard.frontier(namespace.id);
         let writers = frontier.iter().map(|(actor, _)| actor.region);
-        writers.filter(|it| shard.holds(namespace.id) && is_due(it)).collect()
+        writers.filter(|it| shard.policies().holds(namespace.id) && is_due(it)).collect()
     }
 
     pub fn count_quota_refusal(&self, namespace: NamespaceId, kind: QuotaKind) {
@@ -371,3 +371,6 @@ impl Stored for Replica<'_> {
         Ok(self.store.scan(self.namespace, &range, limit, usize::MAX)?.records)
     }
 }
+
+#[cfg(test)]
+mod tests;

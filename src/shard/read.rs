@@ -214,49 +214,15 @@ pub fn end_of_prefix(prefix: &[u8]) -> Option<Bytes> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use std::{path::Path, sync::mpsc, thread};
 
     use futures::FutureExt as _;
-    use tombolo_core::{
-        Command, Content, HybridTime, RegionId, Rule, ShardId,
-        command::{Operation, Write},
-        encode_batch, level,
-    };
-    use tombolo_storage::{ApplyEntry, ApplyPayload, Position, Store, StoreConfig};
+    use tombolo_core::RegionId;
+    use tombolo_storage::Store;
 
     use super::*;
-
-    pub(crate) fn write(store: &ShardStore, records: impl Iterator<Item = (String, Bytes)>) {
-        let operation = |(key, value): (String, Bytes)| Operation {
-            key: key.into(),
-            content: Content::value(value),
-            context: None,
-        };
-        let write = Command::Write(Write {
-            namespace: NamespaceId::DEFAULT,
-            rule: Rule::Lww,
-            actor: Actor { region: RegionId(1), incarnation: 1 },
-            time: HybridTime::new(1, 0).unwrap(),
-            request: None,
-            checks: vec![],
-            operations: records.map(operation).collect(),
-            mutations: vec![],
-            extent: Default::default(),
-            stamp: None,
-            erased_until: None,
-        });
-        let payload = ApplyPayload::Commands(encode_batch(level::NEWEST, 0, &[write.to_bytes()]));
-        let index = store.applied().map_or(1, |it| it.index + 1);
-        let position = Position { term: 1, node: 1, index };
-        store.apply(&[ApplyEntry { position, payload }]).unwrap();
-    }
-
-    pub(crate) fn open(dir: &Path) -> (Store, ShardStore) {
-        let store = Store::open(dir, StoreConfig::default()).unwrap();
-        let shard = store.shard(ShardId(0)).unwrap();
-        (store, shard)
-    }
+    use crate::testing::{open, write};
 
     /// Opens a shard with the records `a` and `b` on disk, not in memory. `a` is so large that
     /// opening does not load `b`.

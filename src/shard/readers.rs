@@ -20,7 +20,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_hours(1);
 ///
 /// # Errors
 /// If the store cannot be read.
-pub(crate) async fn readers_of(shard: &Shard) -> Result<Readers, ShardError> {
+pub async fn readers_of(shard: &Shard) -> Result<Readers, ShardError> {
     let store = shard.store().clone();
     let entry = blocking(move || store.annex(NamespaceId::CATALOG, AnnexKey::Readers)).await?;
     let Some(AnnexEntry::Readers(mut readers)) = entry else { return Ok(Readers::default()) };

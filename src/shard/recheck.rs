@@ -30,13 +30,13 @@ impl Shard {
         deadline: Instant,
     ) -> Result<Vec<Recheck>, ShardError> {
         let Write { namespace, rule, ref checks, .. } = *write;
-        self.require_trusted(deadline).await?;
-        self.admit_write(write, deadline).await?;
+        self.trust().require_trusted(deadline).await?;
+        self.policies().admit_write(write, deadline).await?;
         self.prepare_read(namespace, &Consistency::Linearizable, deadline).await?;
         let keys = Vec::from_iter(checks.iter().map(|check| check.key.clone()));
-        self.wait_for_writers((namespace, rule), &keys, deadline).await?;
+        self.commits().wait_for_writers((namespace, rule), &keys, deadline).await?;
         if write.ranges().next().is_some() {
-            self.wait_for_present_parts(namespace, deadline).await?;
+            self.commits().wait_for_present_parts(namespace, deadline).await?;
         }
         let (frontier, begun, own) = (self.frontier(namespace), self.clock().now(), checks.clone());
         let found = self.read(move |store| {
@@ -51,7 +51,7 @@ impl Shard {
         });
         let (found, now): (Vec<_>, _) = (found.await?, self.clock().now());
         self.check_active()?;
-        self.check_still_held(namespace)?;
+        self.policies().check_still_held(namespace)?;
         let is_applied = |check: &Check| {
             check.condition.context().is_some_and(|context| frontier.covers_all(context))
         };

@@ -54,7 +54,7 @@ impl Shard {
             }
             (other, seen.get(recorded.local))
         };
-        let others = self.required(namespace, &members, &local).into_iter().map(seen);
+        let others = self.holders().required(namespace, &members, &local).into_iter().map(seen);
         Clearance::new(&recorded, &members, self.topology().joins, others)
     }
 
@@ -128,7 +128,7 @@ impl Shard {
                 break;
             }
             for region in self.clearance(namespace).1 {
-                self.send_at_once_to(namespace, region, until);
+                self.policies().send_at_once_to(namespace, region, until);
             }
             if !self.confirm_restocks(namespace, key, until).await? {
                 self.pause(until).await;

@@ -1,7 +1,6 @@
 //! A shard: its Raft group, its data on this node, and the state that its callers wait for.
 
 use std::{
-    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -10,9 +9,8 @@ use std::{
 };
 
 use crate::{
+    Clock,
     catalog::Topology,
-    clock::Clock,
-    collect::requests::KeptResults,
     commit::Queue,
     damage::Readings,
     error::ShardError,
@@ -24,16 +22,17 @@ use crate::{
     peers::PeerFrontiers,
     policy::{Urgent, lease::LeaseState, waits::Waits},
     restore::ImportLock,
+    results::KeptResults,
     risk::LagChecks,
-    trust::Trust,
+    trust::TrustState,
     write::{LargeWriteLimiter, WritePause, WriteTraces},
 };
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 use tombolo_consensus::Group;
 use tombolo_core::{
-    Actor, Member, MemberState, Members, NamespaceId, NodeId, RegionId, ShardId, VersionVector,
-    commit::LostWrites, stability,
+    Actor, Member, MemberState, NamespaceId, NodeId, RegionId, ShardId, VersionVector,
+    commit::LostWrites,
 };
 use tombolo_storage::ShardStore;
 use tombolo_trace::Stage;
@@ -63,7 +62,7 @@ pub(crate) struct Inner {
     pub(crate) topology: Arc<Topology>,
     pub(crate) timings: Arc<Timings>,
     pub(crate) peers: PeerFrontiers,
-    pub(crate) trust: Trust,
+    pub(crate) trust: TrustState,
     pub(crate) started_at: Instant,
     pub(crate) lifetime: Lifetime,
     /// See [`Shard::has_caught_up`].
@@ -79,8 +78,6 @@ pub(crate) struct Inner {
     pub(crate) expects_duplicates: AtomicBool,
     kept_results: KeptResults,
     pub(crate) imports: ImportLock,
-    /// Locked during a scrub.
-    pub(crate) scrubbing: tokio::sync::Mutex<()>,
     pub(crate) readings: Readings,
     pub(crate) in_place: Mutex<Marks>,
     pub(crate) deletions_ahead: crate::erasure::DeletionsAhead,
@@ -91,7 +88,7 @@ pub(crate) struct Inner {
     /// See [`Shard::pause_writes`].
     pub(crate) write_pause: WritePause,
     pub(crate) lost_writes: Mutex<LostWrites>,
-    /// See [`Shard::send_at_once`].
+    /// See [`ShardPolicies::send_at_once`](crate::ShardPolicies::send_at_once).
     pub(crate) urgent: watch::Sender<Urgent>,
     pub(crate) waits: Waits,
     traces: WriteTraces,
@@ -118,7 +115,7 @@ impl Shard {
             topology,
             timings,
             peers: PeerFrontiers::default(),
-            trust: Trust::default(),
+            trust: TrustState::default(),
             started_at: Instant::now(),
             lifetime: Lifetime::default(),
             has_caught_up: AtomicBool::new(false),
@@ -128,7 +125,6 @@ impl Shard {
             expects_duplicates: AtomicBool::new(false),
             kept_results: KeptResults::default(),
             imports: ImportLock::default(),
-            scrubbing: tokio::sync::Mutex::new(()),
             readings: Readings::default(),
             in_place: Mutex::default(),
             deletions_ahead: Default::default(),
@@ -265,7 +261,10 @@ impl Shard {
     }
 
     /// Fails while this node's disk is nearly full, or the voters with room are no majority.
-    pub(crate) fn check_headroom(&self) -> Result<(), ShardError> {
+    ///
+    /// # Errors
+    /// [`ShardError::DiskFull`].
+    pub fn check_headroom(&self) -> Result<(), ShardError> {
         self.inner.headroom.check(self.id(), |is_low| self.group().voter_without_room(is_low))
     }
 
@@ -287,62 +286,6 @@ impl Shard {
 
     fn age_ms(&self) -> u64 {
         u64::try_from(self.age().as_millis()).unwrap_or(u64::MAX - 1)
-    }
-
-    /// The incarnations that can be closed, and the members that were considered. Only meaningful
-    /// on the leader.
-    pub(crate) fn closable(&self, namespace: NamespaceId) -> (Vec<Actor>, Members) {
-        let (local, members) = self.inner.store.frontier_and_members(namespace);
-        let closable = self.under_one_policy(namespace, || {
-            let counted = self.counted(namespace);
-            self.inner.peers.reports(namespace).closed(counted, &members, &local)
-        });
-        let mut closable = closable.unwrap_or_default();
-        let closed = self.inner.store.closed(namespace);
-        closable.retain(|incarnation| !closed.contains(incarnation));
-        (closable, members)
-    }
-
-    /// The events of a namespace that every holder has acknowledged. Empty until all of them have
-    /// contacted this leader.
-    pub(crate) fn acknowledged_by_all(&self, namespace: NamespaceId) -> VersionVector {
-        let (local, members) = self.inner.store.frontier_and_members(namespace);
-        let required = self.required(namespace, &members, &local);
-        self.inner.peers.stable(namespace, &local, required)
-    }
-
-    /// The frontier whose tombstones can be dropped, because every event that can still arrive has
-    /// seen it; and the members that were considered. Only meaningful on the leader.
-    pub(crate) fn collectable(&self, namespace: NamespaceId) -> (VersionVector, Members) {
-        let (local, members) = self.inner.store.frontier_and_members(namespace);
-        let stable = self.under_one_policy(namespace, || {
-            let required = self.required(namespace, &members, &local);
-            let mut reports = self.inner.peers.reports(namespace);
-            let reported = required.into_iter().map(|region| reports.effective(region, &local));
-            stability::collectable(&local, reported)
-        });
-        (stable.unwrap_or_default(), members)
-    }
-
-    /// The regions that prevent the collection of a namespace's tombstones, because they have not
-    /// reported them as applied. Considers only the first tombstones. Only meaningful on the
-    /// leader.
-    ///
-    /// # Errors
-    /// If the data cannot be read.
-    pub fn tombstone_blockers(
-        &self,
-        namespace: NamespaceId,
-    ) -> Result<BTreeSet<RegionId>, ShardError> {
-        let (local, members) = self.inner.store.frontier_and_members(namespace);
-        let found = self.inner.store.tombstones(namespace, &[], TOMBSTONES_CONSIDERED)?;
-        let required = self.required(namespace, &members, &local);
-        let mut reports = self.inner.peers.reports(namespace);
-        let blocks = |region: &Actor| {
-            let reported = reports.effective(*region, &local);
-            found.iter().any(|(_, record)| !reported.covers_all(record.context()))
-        };
-        Ok(required.into_iter().filter(blocks).map(|region| region.region).collect())
     }
 
     pub fn kept_results(&self) -> &KeptResults {
@@ -459,7 +402,6 @@ impl Shard {
     }
 }
 
-const TOMBSTONES_CONSIDERED: usize = 1000;
 /// How long a leader that was replaced may take to respond to its last requests.
 const LAST_RESPONSES: Duration = Duration::from_secs(1);
 /// A leader that has sent nothing for this long may have failed.

@@ -21,9 +21,8 @@ use tombolo_core::{
 use tombolo_tasks::Tasks;
 
 use crate::{
+    Clock,
     catalog::{Catalog, Topology},
-    clock::Clock,
-    collect::Cleanup,
     headroom::Headroom,
     metrics::Counts,
     role::Role,
@@ -51,7 +50,6 @@ pub struct Shards {
     pub(crate) statuses: Statuses,
     pub(crate) untold: Untold,
     pub(crate) counts: Counts,
-    pub(crate) cleanup: Arc<Cleanup>,
     pub(crate) has_caught_up: Arc<SetOnce<()>>,
     /// Held while the replicas are told each other's memberships.
     pub(crate) sharing: Arc<Mutex<()>>,
@@ -69,7 +67,6 @@ tombolo_tasks::thread_safe!(Shards {
     statuses,
     untold,
     counts,
-    cleanup,
     has_caught_up,
     sharing
 });
@@ -101,7 +98,6 @@ impl Shards {
             statuses: Statuses::default(),
             untold: Untold::default(),
             counts: Counts::default(),
-            cleanup: Arc::default(),
             has_caught_up: Arc::default(),
             sharing: Arc::default(),
         };

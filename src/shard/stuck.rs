@@ -5,18 +5,19 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 use tombolo_core::{MemberState, ShardId, commit::Prepared};
 use tombolo_metrics::Exposition;
 
-use crate::{shard::Shard, shards::Shards};
+use crate::{Commits, shards::Shards};
 
 /// Longer than an election, and the resolution of a part whose coordinator is lost.
 pub const STUCK_AGE: Duration = Duration::from_secs(10);
 
-impl Shard {
+impl Commits<'_> {
     /// For each shard that stuck parts of this one wait for, the age of the oldest.
-    pub fn stuck_commits(&self) -> BTreeMap<ShardId, Duration> {
-        let (map, now_ms) = (self.topology().splits.map(), self.clock().now().physical_ms());
+    pub fn stuck(self) -> BTreeMap<ShardId, Duration> {
+        let (map, now_ms) =
+            (self.shard.topology().splits.map(), self.shard.clock().now().physical_ms());
         let mut oldest = BTreeMap::<ShardId, Duration>::new();
         // Parts that are left over wait for the recovery of the region, which the status reports.
-        let (parts, own) = (self.store().parts(), self.own_member());
+        let (parts, own) = (self.shard.store().parts(), self.shard.own_member());
         let is_waiting =
             |prepared: &&Prepared| own.state == MemberState::Active || !prepared.is_left_over(own);
         for prepared in parts.iter().map(|(_, prepared)| prepared).filter(is_waiting) {
@@ -32,7 +33,7 @@ impl Shard {
 impl Shards {
     pub(crate) fn write_stuck_commits(&self, out: &mut Exposition<'_>) -> fmt::Result {
         let mut oldest = BTreeMap::from_iter(self.data_ids().map(|id| (id, Duration::ZERO)));
-        for (decider, age) in self.led().flat_map(|it| it.stuck_commits()) {
+        for (decider, age) in self.led().flat_map(|it| it.commits().stuck()) {
             oldest.entry(decider).and_modify(|known| *known = age.max(*known));
         }
         out.each(["shard"], oldest.into_iter().map(|(id, age)| ([id], age))).gauge(

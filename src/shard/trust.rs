@@ -57,7 +57,7 @@ pub enum StartCheck {
 
 /// What one replica knows about its whole region.
 #[derive(Debug, Default)]
-pub(crate) struct Trust {
+pub(crate) struct TrustState {
     /// The start check is done, and no shard casts doubt on this one. Most requests read nothing else.
     is_clear: AtomicBool,
     check: watch::Sender<StartCheck>,
@@ -65,35 +65,52 @@ pub(crate) struct Trust {
     newest: watch::Sender<Member>,
     /// In the catalog's replica: the foremost one that other nodes have reported.
     reported: Mutex<Option<Member>>,
-    /// See [`Shard::record_contact`].
+    /// See [`Trust::record_contact`](crate::Trust::record_contact).
     contacts: Mutex<BTreeMap<RegionId, Vec<(NamespaceId, VersionVector)>>>,
     /// Since when this node has waited for the other regions as the leader.
     listens_since: OnceLock<Instant>,
 }
 
+/// Whether one replica may act on its region's policies, grants and proofs.
+#[derive(Clone, Copy)]
+pub struct Trust<'a> {
+    shard: &'a Shard,
+    state: &'a TrustState,
+}
+
 impl Shard {
-    /// Whether the start check is done, and no shard is known to be out of date.
-    pub fn is_trusted(&self) -> bool {
-        self.inner.trust.is_clear.load(Ordering::Acquire)
+    pub fn trust(&self) -> Trust<'_> {
+        Trust { shard: self, state: &self.inner.trust }
     }
 
     /// This region's membership. It is regressed if that of any shard is.
     pub fn own_member(&self) -> Member {
         let recorded = self.recorded_member();
-        if self.is_trusted() { recorded } else { recorded.beside(self.newest_member()) }
+        if self.trust().is_trusted() {
+            recorded
+        } else {
+            recorded.beside(self.trust().newest_member())
+        }
+    }
+}
+
+impl Trust<'_> {
+    /// Whether the start check is done, and no shard is known to be out of date.
+    pub fn is_trusted(self) -> bool {
+        self.state.is_clear.load(Ordering::Acquire)
     }
 
     /// The [foremost](Member::foremost) membership of this region in any shard, as far as this node knows.
-    pub fn newest_member(&self) -> Member {
-        *self.inner.trust.newest.borrow()
+    pub fn newest_member(self) -> Member {
+        *self.state.newest.borrow()
     }
 
     /// Only under [`Shards::sharing`].
-    fn heed(&self, newest: Member) {
-        let trust = &self.inner.trust;
+    fn heed(self, newest: Member) {
+        let trust = self.state;
         let is_clear = *trust.check.borrow() == StartCheck::Done
             && newest.state != MemberState::Regressed
-            && newest <= self.recorded_member();
+            && newest <= self.shard.recorded_member();
         trust.newest.send_modify(|known| {
             *known = newest;
             trust.is_clear.store(is_clear, Ordering::Release);
@@ -104,62 +121,62 @@ impl Shard {
     ///
     /// # Errors
     /// [`ShardError::NotActive`].
-    pub fn check_not_regressed(&self) -> Result<(), ShardError> {
-        let member = self.own_member();
+    pub fn check_not_regressed(self) -> Result<(), ShardError> {
+        let member = self.shard.own_member();
         if member.state == MemberState::Regressed {
-            return Err(ShardError::NotActive { shard: self.id(), member });
+            return Err(ShardError::NotActive { shard: self.shard.id(), member });
         }
         Ok(())
     }
 
     /// Records that a region has reported which of this region's writes it has applied, and that this
     /// shard has processed the report. The start check waits until the shard has applied `awaited`.
-    pub fn record_contact(&self, region: RegionId, awaited: Vec<(NamespaceId, VersionVector)>) {
-        self.inner.trust.contacts.lock().entry(region).or_insert(awaited);
+    pub fn record_contact(self, region: RegionId, awaited: Vec<(NamespaceId, VersionVector)>) {
+        self.state.contacts.lock().entry(region).or_insert(awaited);
     }
 
     /// Whether [`record_contact`](Self::record_contact) was called for a region.
-    pub fn has_contact(&self, region: RegionId) -> bool {
-        self.inner.trust.contacts.lock().contains_key(&region)
+    pub fn has_contact(self, region: RegionId) -> bool {
+        self.state.contacts.lock().contains_key(&region)
     }
 
     /// Whether this shard's part of the start check is done. Only on the leader, after a read index.
-    pub fn has_heard_peers(&self) -> bool {
-        let trust = &self.inner.trust;
+    pub fn has_heard_peers(self) -> bool {
+        let trust = self.state;
         let is_done = *trust.check.borrow() == StartCheck::Done;
-        if is_done || self.recorded_member().state != MemberState::Active {
+        if is_done || self.shard.recorded_member().state != MemberState::Active {
             return true;
         }
         let is_late = CONTACT_TIMEOUT <= trust.listens_since.get_or_init(Instant::now).elapsed();
-        let (members, contacts) = (self.store().members(), trust.contacts.lock().clone());
+        let (members, contacts) = (self.shard.store().members(), trust.contacts.lock().clone());
         let is_heard = |peer: RegionId| match contacts.get(&peer) {
             _ if members.get(peer).state == MemberState::Removed => true,
-            Some(awaited) => awaited.iter().all(|(id, it)| self.frontier(*id).covers_all(it)),
+            Some(awaited) => awaited.iter().all(|(id, it)| self.shard.frontier(*id).covers_all(it)),
             None => is_late,
         };
-        self.topology().others().iter().all(|peer| is_heard(peer.id))
+        self.shard.topology().others().iter().all(|peer| is_heard(peer.id))
     }
 
     /// Whether reads that depend on a policy or a grant must wait for the start check. A node without a
     /// leader soon serves them from what it has.
-    pub fn is_checking_start(&self) -> bool {
+    pub fn is_checking_start(self) -> bool {
         if self.is_trusted() {
             return false;
         }
-        let check = *self.inner.trust.check.borrow();
+        let check = *self.state.check.borrow();
         let is_pending = match check {
-            StartCheck::Waiting => self.inner.started_at.elapsed() < CONTACT_TIMEOUT,
+            StartCheck::Waiting => self.shard.inner.started_at.elapsed() < CONTACT_TIMEOUT,
             StartCheck::Running | StartCheck::Compared => true,
             StartCheck::Done | StartCheck::Abandoned => false,
         };
-        is_pending && !self.topology().others().is_empty()
+        is_pending && !self.shard.topology().others().is_empty()
     }
 
     /// Waits while [`is_checking_start`](Self::is_checking_start), which is bounded.
     ///
     /// Cancellation safe: it only waits.
-    pub async fn wait_for_start_check(&self) {
-        let mut check = self.inner.trust.check.subscribe();
+    pub async fn wait_for_start_check(self) {
+        let mut check = self.state.check.subscribe();
         while self.is_checking_start() {
             let _ = tokio::time::timeout(RETRY_INTERVAL, check.changed()).await;
         }
@@ -171,39 +188,39 @@ impl Shard {
     ///
     /// # Errors
     /// See [`ShardError`].
-    pub async fn require_trusted(&self, deadline: Instant) -> Result<(), ShardError> {
+    pub async fn require_trusted(self, deadline: Instant) -> Result<(), ShardError> {
         self.require_checked(StartCheck::Done, deadline).await
     }
 
     /// [`require_trusted`](Self::require_trusted), if an earlier state of the check is `enough`.
     pub(crate) async fn require_checked(
-        &self,
+        self,
         enough: StartCheck,
         deadline: Instant,
     ) -> Result<(), ShardError> {
         if self.is_trusted() {
             return Ok(());
         }
-        if !self.topology().others().is_empty() {
+        if !self.shard.topology().others().is_empty() {
             // On the heap, so that the future of every write stays small.
             Box::pin(self.wait_checked(enough, deadline)).await?;
         }
-        match self.recorded_member().outdated_by(self.newest_member()) {
-            Some(member) => Err(ShardError::NotActive { shard: self.id(), member }),
+        match self.shard.recorded_member().outdated_by(self.newest_member()) {
+            Some(member) => Err(ShardError::NotActive { shard: self.shard.id(), member }),
             None => self.check_not_regressed(),
         }
     }
 
-    async fn wait_checked(&self, enough: StartCheck, deadline: Instant) -> Result<(), ShardError> {
+    async fn wait_checked(self, enough: StartCheck, deadline: Instant) -> Result<(), ShardError> {
         let _stage = tombolo_trace::enter(tombolo_trace::Stage::Startup);
-        let (shard, mut changes) = (self.id(), self.inner.trust.check.subscribe());
+        let (shard, mut changes) = (self.shard.id(), self.state.check.subscribe());
         loop {
             let check = *changes.borrow_and_update();
             if check == StartCheck::Done || check == enough {
                 return Ok(());
             }
-            if check == StartCheck::Abandoned || !self.is_leader() {
-                return Err(ShardError::NotLeader { shard, leader: self.leader() });
+            if check == StartCheck::Abandoned || !self.shard.is_leader() {
+                return Err(ShardError::NotLeader { shard, leader: self.shard.leader() });
             }
             let changed = timeout_at(deadline, changes.changed()).await;
             changed.map(drop).map_err(|_| ShardError::DeadlineExceeded { shard })?;
@@ -211,13 +228,13 @@ impl Shard {
     }
 
     /// Whether this replica has yet to record a policy that the node's catalog has.
-    pub fn lacks_policies(&self) -> bool {
-        let view = self.topology().policies.current();
+    pub fn lacks_policies(self) -> bool {
+        let view = self.shard.topology().policies.current();
         let mut listed = view.namespaces.iter().filter(|(_, it)| it.is_authenticated);
-        self.own_member().state == MemberState::Active
+        self.shard.own_member().state == MemberState::Active
             && listed.any(|(&id, listed)| {
-                !self.topology().lacks_encryption_for(id)
-                    && self.store().policy(id).is_some_and(|it| {
+                !self.shard.topology().lacks_encryption_for(id)
+                    && self.shard.store().policy(id).is_some_and(|it| {
                         it.stage == Stage::Holding && !it.stamp().covers(listed.policy.stamp())
                     })
             })
@@ -234,7 +251,7 @@ impl Shards {
         let (_serialized, state) = (self.sharing.lock(), &shard.inner.trust.check);
         if *state.borrow() != StartCheck::Done {
             state.send_replace(check);
-            shard.heed(shard.newest_member());
+            shard.trust().heed(shard.trust().newest_member());
         }
     }
 
@@ -276,7 +293,7 @@ impl Shards {
         let reported = *self.catalog_shard().inner.trust.reported.lock();
         let recorded = self.local_replicas().map(|it| it.recorded_member());
         let newest = Member::foremost(recorded.chain(reported)).unwrap_or_default();
-        self.local_replicas().for_each(|shard| shard.heed(newest));
+        self.local_replicas().for_each(|shard| shard.trust().heed(newest));
     }
 
     /// Passes a regression on to all shards of this node, and records it in the logs of those that it
@@ -311,7 +328,7 @@ async fn record_regression(tasks: &Tasks, shard: Shard) {
     let mut worker = tasks.worker("regression").waking_on(shard.inner.trust.newest.subscribe());
     while let Some(mut pass) = worker.next_pass().await {
         let recorded = shard.recorded_member();
-        let member = recorded.beside(shard.newest_member());
+        let member = recorded.beside(shard.trust().newest_member());
         if member <= recorded {
             continue;
         }

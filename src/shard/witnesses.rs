@@ -95,5 +95,5 @@ fn own_write_ahead(shard: &Shard, namespace: NamespaceId, witnesses: &Witnesses)
     let ahead = shard
         .store()
         .with_history(namespace, |history| witnesses.own_write_beyond(own, history.frontier));
-    ahead.filter(|_| member.state == MemberState::Active && shard.holds(namespace))
+    ahead.filter(|_| member.state == MemberState::Active && shard.policies().holds(namespace))
 }

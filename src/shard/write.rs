@@ -29,7 +29,7 @@ use self::limiter::Permit;
 pub(crate) use self::pause::WritePause;
 pub use self::traces::WriteTraces;
 use crate::{
-    clock::RegionClockChange,
+    RegionClockChange,
     error::ShardError,
     metrics::Arrivals,
     shard::{Revision, Shard},
@@ -87,10 +87,10 @@ impl Shard {
                 Box::pin(self.admit(write, deadline)).await?;
                 time = self.next_timestamp(deadline).await?;
             }
-            if self.store().has_parts() && self.is_leader() && self.is_obstructed(write) {
+            if self.store().has_parts() && self.is_leader() && self.commits().is_obstructed(write) {
                 // Writes of other keys must not wait behind this one.
                 awaited_permit = None;
-                _place = Some(Box::pin(self.wait_for_keys(write, deadline)).await?);
+                _place = Some(Box::pin(self.commits().wait_for_keys(write, deadline)).await?);
                 // The wait may have been long.
                 Box::pin(self.admit(write, deadline)).await?;
                 time = self.next_timestamp(deadline).await?;
@@ -173,11 +173,11 @@ impl Shard {
     pub(crate) async fn admit(&self, write: &Write, deadline: Instant) -> Result<(), ShardError> {
         self.check_unsealed(write.namespace)?;
         self.check_seeded()?;
-        self.require_trusted(deadline).await?;
+        self.trust().require_trusted(deadline).await?;
         if self.policy(write.namespace).is_some() {
             let _stage = tombolo_trace::enter(tombolo_trace::Stage::Policy);
             // On the heap, so that the futures of other writes stay small.
-            Box::pin(self.admit_write(write, deadline)).await?;
+            Box::pin(self.policies().admit_write(write, deadline)).await?;
         }
         self.check_disk_space(write).await?;
         self.record_write();
@@ -189,7 +189,7 @@ impl Shard {
         let shard = self.inner.id;
         match rejection {
             Rejection::RequestReused => ShardError::RequestReused { shard },
-            Rejection::Refused(refusal) => self.refused(namespace, refusal),
+            Rejection::Refused(refusal) => self.policies().refused(namespace, refusal),
             Rejection::ForeignKey => {
                 let (what, value) = ("shard for a key", shard.0.into());
                 let error = tombolo_core::DecodeError::Invalid { what, value };
@@ -215,7 +215,9 @@ impl Shard {
         loop {
             let bytes = write.to_command_bytes(actor, time);
             let proposed = match self.propose_decodable(bytes, deadline).await {
-                Ok((Outcome::Locked, _)) if self.wait_for_keys(write, deadline).await.is_ok() => {
+                Ok((Outcome::Locked, _))
+                    if self.commits().wait_for_keys(write, deadline).await.is_ok() =>
+                {
                     continue;
                 }
                 Ok((Outcome::Locked, _)) => break,
@@ -231,7 +233,7 @@ impl Shard {
                     return Err(ShardError::SplitMidway { shard: self.inner.id });
                 }
                 (Err(Rejection::Unfinished), _)
-                    if self.admit_write(write, deadline).await.is_ok() => {}
+                    if self.policies().admit_write(write, deadline).await.is_ok() => {}
                 (Err(_), _) => break,
             }
         }
@@ -290,7 +292,7 @@ impl Shard {
         deadline: Instant,
     ) -> Result<IngestOutcome, ShardError> {
         let (command, mut applied) = (Command::Ingest(ingest), 0);
-        let mut hold = self.hold_if_obstructed(&command);
+        let mut hold = self.commits().hold_if_obstructed(&command);
         loop {
             let proposed = self.propose_once(&command, deadline).await?;
             let (mut ingested, _) = self.outcome_of::<Ingest>(proposed)?;
@@ -303,11 +305,11 @@ impl Shard {
                 }
                 return Ok(ingested);
             }
-            hold.get_or_insert_with(|| self.hold_for(&command));
+            hold.get_or_insert_with(|| self.commits().hold_for(&command));
             applied = ingested.applied;
             // A link must not end for a stuck commit, because it also serves other namespaces.
             let until = deadline.min(Instant::now() + INGEST_WAIT_MAX);
-            match Box::pin(self.wait_unobstructed(&command, until)).await {
+            match Box::pin(self.commits().wait_unobstructed(&command, until)).await {
                 Ok(()) if Instant::now() + INGEST_WAIT_MAX < deadline => {}
                 Ok(()) | Err(_) => return Ok(ingested),
             }
@@ -586,7 +588,7 @@ impl Shard {
         command: &Command,
         deadline: Instant,
     ) -> Result<(Outcome, Revision), ShardError> {
-        let mut hold = self.hold_if_obstructed(command);
+        let mut hold = self.commits().hold_if_obstructed(command);
         loop {
             let proposed = self.propose_once(command, deadline).await?;
             if !matches!(proposed.0, Outcome::Locked) {
@@ -595,8 +597,8 @@ impl Shard {
                 }
                 return Ok(proposed);
             }
-            hold.get_or_insert_with(|| self.hold_for(command));
-            Box::pin(self.wait_unobstructed(command, deadline)).await?;
+            hold.get_or_insert_with(|| self.commits().hold_for(command));
+            Box::pin(self.commits().wait_unobstructed(command, deadline)).await?;
         }
     }
 
@@ -660,7 +662,7 @@ impl Shard {
     }
 
     /// Waits before a retry, but not past the deadline.
-    pub(crate) async fn pause(&self, deadline: Instant) {
+    pub async fn pause(&self, deadline: Instant) {
         let _stage = tombolo_trace::enter(tombolo_trace::Stage::Retry);
         tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_PAUSE)).await;
     }

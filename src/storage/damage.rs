@@ -10,6 +10,13 @@
 //! Invariant: damaged files are not deleted before every shard is restored.
 //!
 //! Not here: the restoration itself (`tombolo-consensus`).
+//!
+//! The modules below find the damage that RocksDB misses (`audit`, `checkpoints`), note it (`findings`), and `mend` it.
+
+pub(crate) mod audit;
+pub(crate) mod checkpoints;
+pub(crate) mod findings;
+pub(crate) mod mend;
 
 use std::{
     fs::{self, File},
@@ -25,7 +32,7 @@ use crate::{
     files::Files,
     layout::{Keys, Meta},
     shard::decode_meta,
-    snapshot_export::export,
+    snapshot::export::export,
 };
 
 /// The marker file, which contains the error. RocksDB ignores it.

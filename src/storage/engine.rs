@@ -34,7 +34,7 @@ use crate::{
     pairs::Buffers,
     pause::CompactionPause,
     shard::{Position, Shard, ShardStore},
-    snapshot_install, split,
+    snapshot, split,
 };
 
 /// Enough for about 500 GB. A read from any other file must open it, and read its index again.
@@ -239,7 +239,7 @@ impl Store {
             open()
         })?;
         db.pace = pace;
-        snapshot_install::clean_leftovers(&files, dir)?;
+        snapshot::install::clean_leftovers(&files, dir)?;
         copy::clean_leftovers(&files, dir)?;
         split::clean_leftovers(&db)?;
         files.clean_leftovers(dir)?;

@@ -3,6 +3,8 @@
 //!
 //! Not here: the removal (`tombolo-shard`), and the files (`purge`).
 
+pub(crate) mod purge;
+
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;

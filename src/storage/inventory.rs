@@ -32,7 +32,7 @@ use crate::{
     database::Database,
     engine::Engine,
     layout::{self, Keys, Meta, STORE_DROPPED_PREFIX, STORE_PENDING_PREFIX},
-    snapshot_install,
+    snapshot,
     split::{Inherited, Mirror},
 };
 
@@ -82,7 +82,7 @@ impl Database {
     pub(crate) fn load_inventory(&self, dir: &Path) -> Result<(), StorageError> {
         // What cannot be read may exist. Loading or purging the shard then reports the damage.
         let has = |key: &[u8]| !matches!(self.get_pinned(key), Ok(None));
-        let mut stored = snapshot_install::partly_received(dir)?;
+        let mut stored = snapshot::install::partly_received(dir)?;
         for shard in (0..SHARD_IDS_MAX).map(ShardId) {
             let has_applied = has(Keys::new(shard).meta(Meta::Applied));
             stored.extend(has_applied.then_some(shard));

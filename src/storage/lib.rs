@@ -24,19 +24,17 @@
 //! blocking.
 //!
 //! Reading order: `layout` (keys), `engine`, `pairs`, `shard`, `apply`, `read`, `changes`, then
-//! the snapshot modules and `split`. Formats: `docs/internals/format.md`.
+//! `snapshot` and `split`. Formats: `docs/internals/format.md`.
 //!
-//! Not here: when to flush, trim or collect garbage (`tombolo-shard`, `tombolo-consensus`), the
+//! Not here: when to flush, trim or collect garbage (`tombolo-upkeep`, `tombolo-consensus`), the
 //! meaning of commands (`tombolo-core`).
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect RocksDB itself"))]
 
 mod annex;
 mod apply;
-mod audit;
 mod blobs;
 mod changes;
-mod checkpoints;
 #[cfg(target_os = "linux")]
 mod checksum;
 mod commits;
@@ -50,7 +48,6 @@ mod engine;
 mod erasure;
 mod error;
 mod files;
-mod findings;
 mod format;
 pub mod history;
 mod in_memory;
@@ -59,15 +56,12 @@ mod inventory;
 mod layout;
 mod ledger;
 mod markers;
-mod mend;
 mod metrics;
 mod migrate;
-mod namespace_snapshot;
 mod pace;
 mod pairs;
 mod pause;
 mod policies;
-mod purge;
 mod read;
 mod recent;
 mod renewal;
@@ -77,44 +71,41 @@ mod search;
 mod shard;
 mod shared_map;
 mod sizes;
-mod snapshot_chunk;
-mod snapshot_export;
-mod snapshot_install;
-mod snapshot_progress;
+mod snapshot;
 mod split;
 #[cfg(test)]
 mod testing;
 mod tree;
 
 pub use apply::{Activity, ApplyEntry, ApplyPayload};
-pub use audit::Scrub;
 pub use blobs::{BlobCompaction, BlobUsage};
 pub use changes::StoredChange;
-pub use checkpoints::Checkpoint;
 pub use compaction::{Area, Compaction, Usage};
 pub use config::StoreConfig;
 pub use copy::{KeptCopy, ReadOnlyStore};
+pub use damage::audit::Scrub;
+pub use damage::checkpoints::Checkpoint;
+pub use damage::findings::Finding;
+pub use damage::mend::{Diagnosis, LeafRecords};
 pub use engine::{Store, disk_free_bytes};
+pub use erasure::purge::{Purge, PurgeWait, PurgedKeys, PurgedNamespace, PurgedShard};
 pub use erasure::{CoveredRecord, ErasedChange, ErasureSearches};
 pub use error::StorageError;
-pub use findings::Finding;
 pub use format::NEWEST as NEWEST_FORMAT_VERSION;
 pub use in_memory::in_memory;
 pub use inventory::DropMark;
 pub use ledger::LedgerSize;
-pub use mend::{Diagnosis, LeafRecords};
 pub use migrate::has_format_5;
-pub use namespace_snapshot::NamespaceSnapshot;
 pub use policies::PolicyState;
-pub use purge::{Purge, PurgeWait, PurgedKeys, PurgedNamespace, PurgedShard};
 pub use read::{PinnedRecords, ScanPage, ScanRange};
 pub use renewal::Renewal;
 pub use search::{Found, Quota, SKIPPED_MAX, Search};
 pub use shard::{Position, ShardStore};
 pub use shared_map::SharedMap;
 pub use sizes::NamespaceSize;
-pub use snapshot_chunk::{SnapshotChunk, SnapshotTotals, read_chunk};
-pub use snapshot_export::SnapshotExport;
-pub use snapshot_install::{ReceivedSnapshot, SnapshotInstall};
+pub use snapshot::chunk::{SnapshotChunk, SnapshotTotals, read_chunk};
+pub use snapshot::export::SnapshotExport;
+pub use snapshot::install::{ReceivedSnapshot, SnapshotInstall};
+pub use snapshot::namespace::NamespaceSnapshot;
 pub use split::{Preparation, PrepareStep};
 pub use tree::{ScrubReport, Summary};

@@ -98,8 +98,9 @@ async fn restart(cluster: &mut Cluster, indexes: impl IntoIterator<Item = usize>
 async fn wait_for_results(cluster: &Cluster, expected: impl Fn(usize) -> bool) {
     wait_until("the cleanup has removed the other results", async || {
         let mut count = 0;
-        for shards in running(cluster).map(|it| it.running().shards()) {
-            shards.collect_now().await;
+        for node in running(cluster).map(|it| it.running()) {
+            node.control().upkeep.cleanup.collect_now().await;
+            let shards = node.shards();
             for shard in shards.local_replicas() {
                 let counted = shard.store().each_request_result(|_, result| {
                     count += usize::from(result.spread().is_some());
@@ -296,7 +297,7 @@ async fn each_commit_of_a_region_that_is_lost_under_load_after_a_split_is_whole_
     cluster.begin_split(2 * SHARDS).await;
     wait_until("both regions know that both have prepared", async || {
         let mut led = running(&cluster).flat_map(|it| it.running().shards().led());
-        led.all(|it| it.unprepared_regions().is_empty())
+        led.all(|it| it.peer_regions().unprepared().is_empty())
     })
     .await;
     network.isolate("eu", Partition { one_way: false, reset: true }).unwrap();

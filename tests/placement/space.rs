@@ -134,7 +134,8 @@ mod slow {
         assert!(values(&client, "default").await == data);
         // Cleanup waits for no dropped replica, and runs in one that has returned.
         cluster.move_replica(moved[0], new, 0).await;
-        in_time("all passes have ended", node.running().shards().collect_now()).await;
+        in_time("all passes have ended", node.running().control().upkeep.cleanup.collect_now())
+            .await;
         cluster.command("us", "ctl compact").await.succeeds();
         cluster.stop().await;
     }

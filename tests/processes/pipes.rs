@@ -97,7 +97,7 @@ mod real_time {
         let dir = TempDir::new().unwrap();
         let taken = std::net::TcpListener::bind(server_ports()).unwrap();
         let address = taken.local_addr().unwrap().to_string();
-        for (arguments, code) in [(["--listen", &address], 1), (["--set", "unknown=1"], 2)] {
+        for (arguments, code) in [(["--listen", &address], 1), (["--set", "unknown=1"], 78)] {
             let (_unread, stderr) = full_pipe();
             let mut server = silent(&["server", "--data-dir"]);
             let mut server = server.arg(dir.path()).args(arguments).stderr(stderr).spawn().unwrap();

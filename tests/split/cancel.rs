@@ -88,7 +88,7 @@ async fn prepared() -> World {
     wait_until("both have prepared", async || {
         let mut replicas =
             cluster.nodes.iter().flat_map(|it| it.running().shards().local_replicas());
-        replicas.all(|it| it.unprepared_regions().is_empty())
+        replicas.all(|it| it.peer_regions().unprepared().is_empty())
     })
     .await;
     world
@@ -104,7 +104,7 @@ async fn the_next_split_waits_for_a_region_that_had_prepared_the_cancelled_one()
     let shards = cluster.nodes[0].running().shards();
     wait_until("us has prepared", async || shards.local_replicas().all(|it| it.is_prepared()))
         .await;
-    assert!(shards.local_replicas().all(|it| it.unprepared_regions().len() == 1));
+    assert!(shards.local_replicas().all(|it| it.peer_regions().unprepared().len() == 1));
     world.stop().await;
 }
 

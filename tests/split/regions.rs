@@ -40,7 +40,7 @@ async fn prepare_both(cluster: &Cluster) {
     cluster.begin_split(4).await;
     let shards = cluster.nodes[0].running().shards();
     wait_until("eu has prepared", async || {
-        shards.local_replicas().all(|it| it.unprepared_regions().is_empty())
+        shards.local_replicas().all(|it| it.peer_regions().unprepared().is_empty())
     })
     .await;
 }
@@ -88,7 +88,7 @@ async fn regions_that_write_delete_and_trim_while_only_one_has_split_end_equal()
             for key in keys(cluster, "shared-") {
                 data.put(key, random_bytes(1, 8 << 10)).await.unwrap();
             }
-            shards.collect_now().await;
+            node.running().control().upkeep.cleanup.collect_now().await;
             deleted
                 .iter()
                 .all(|(seq, it)| *seq <= it.store().trimmed(NamespaceId::DEFAULT).get(it.actor()))

@@ -57,7 +57,7 @@ async fn prepare_both(world: &World) {
     world.cluster.begin_split(4).await;
     let replicas = || world.cluster.nodes.iter().flat_map(|it| it.running().shards().led());
     let is_ready =
-        async || replicas().all(|it| it.is_prepared() && it.unprepared_regions().is_empty());
+        async || replicas().all(|it| it.is_prepared() && it.peer_regions().unprepared().is_empty());
     wait_until("both regions are prepared", is_ready).await;
 }
 

@@ -65,7 +65,7 @@ impl CatalogWriter {
             if listed.policy.version.settings.retention.max_ttl_ms > 0
                 && FIRST_DAILY_AFTER <= age
                 && last < today.id.seq
-                && catalog.is_first_holder(namespace)
+                && catalog.holders().is_first(namespace)
             {
                 due.push((today, last));
             }

@@ -118,7 +118,7 @@ impl CatalogWriter {
         shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline).await?;
         self.shards.reload_catalog()?;
         let own = shard.own_member();
-        let newest = own.max(shard.newest_member());
+        let newest = own.max(shard.trust().newest_member());
         if [own.state, newest.state].contains(&MemberState::Joining) || newest.state.is_excluded() {
             return Ok(None);
         }

@@ -86,7 +86,7 @@ impl CatalogWriter {
         {
             heard = others.ask_answering_holders(namespace, deadline).await;
         }
-        let quorum = Quorum::majority(catalog.holders(namespace));
+        let quorum = Quorum::majority(catalog.holders().others(namespace));
         if quorum.needed <= heard.intersection(&quorum.voters).count() {
             return Ok(());
         }

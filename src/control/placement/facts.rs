@@ -176,5 +176,5 @@ fn is_copying(shard: &Shard, namespace: NamespaceId) -> bool {
             && (standing.holders().iter().any(is_source)
                 || !matches!(standing.next(), Next::Wait(_)))
     };
-    shard.with_standing(namespace, is_copying) == Some(true)
+    shard.holders().with_standing(namespace, is_copying) == Some(true)
 }

@@ -72,7 +72,7 @@ async fn reconcile_shard(shards: &Shards, shard: Shard) {
             if pass.check_in(shard.id(), "follow a policy", reconciled).is_none() {
                 break;
             }
-            if !shard.is_leader() || shard.has_carried_out(namespace) {
+            if !shard.is_leader() || shard.policies().has_carried_out(namespace) {
                 unsettled.remove(&namespace);
             }
         }
@@ -160,17 +160,20 @@ impl Reconciler<'_> {
             }
             // The first stage depends on this region's membership, and the next steps on the others'.
             propose_decisions(shard).await?;
-            shard.record_policy(listed.policy.clone(), false, deadline).await?;
+            shard.policies().record_policy(listed.policy.clone(), false, deadline).await?;
         }
-        let next = shard.with_standing(namespace, |it, _| (it.recorded.clone(), it.next()));
-        let Some((recorded, next)) = next.filter(|_| shard.is_trusted()) else { return Ok(()) };
+        let next =
+            shard.holders().with_standing(namespace, |it, _| (it.recorded.clone(), it.next()));
+        let Some((recorded, next)) = next.filter(|_| shard.trust().is_trusted()) else {
+            return Ok(());
+        };
         let step = match next {
             Next::Take(step) => step,
             Next::OpenAfterLeases(_) if self.have_leases_ended(&recorded) => Step::Open,
             Next::OpenAfterLeases(_) | Next::Wait(_) | Next::Rest => return Ok(()),
         };
         self.awaited_leases.remove(&namespace);
-        shard.take_step(&recorded, step, deadline).await.map(drop)
+        shard.policies().take_step(&recorded, step, deadline).await.map(drop)
     }
 
     fn have_leases_ended(&mut self, recorded: &Recorded) -> bool {
@@ -200,12 +203,12 @@ impl Reconciler<'_> {
                 if !has_required_encryption(shards, shard, &policy.version).await {
                     return Ok(());
                 }
-                shard.record_policy(policy, true, deadline).await
+                shard.policies().record_policy(policy, true, deadline).await
             }
             None if shard.is_sealed() => Ok(()),
             // Garbage collection erases it.
             None if shards.deleted_namespaces().await?.contains(&id) => Ok(()),
-            None => shard.take_step(recorded, Step::Disown, deadline).await.map(drop),
+            None => shard.policies().take_step(recorded, Step::Disown, deadline).await.map(drop),
         }
     }
 }

@@ -103,12 +103,12 @@ impl PolicyRollout {
             // Asked first, so that a step which is taken meanwhile is reported.
             let is_done = sources.iter().all(|shard| match view.deleted.contains_key(&namespace) {
                 true => shard.store().policy(namespace).is_some_and(|it| it.is_deleted),
-                false => shard.has_carried_out(namespace),
+                false => shard.policies().has_carried_out(namespace),
             });
             let published = view.progress(namespace, region);
             for shard in sources.iter().filter(|it| it.check_not_rebuilding().is_ok()) {
                 if let Some(state) =
-                    shard.with_standing(namespace, |it, index| it.to_publish(index))
+                    shard.holders().with_standing(namespace, |it, index| it.to_publish(index))
                     && published.is_none_or(|it| it.is_news(shard.id(), &state))
                     && shard.check_open().is_ok()
                 {

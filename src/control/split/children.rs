@@ -54,7 +54,7 @@ impl Children<'_> {
                 }
             };
             // Another check would hold up writes until the other regions have the child, too.
-            if parent.is_trusted() {
+            if parent.trust().is_trusted() {
                 self.shards.set_start_check(&child, StartCheck::Done);
             }
             if parent.is_leader() {

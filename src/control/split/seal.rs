@@ -57,7 +57,8 @@ pub(super) fn awaited_flush(
     is_flushed: bool,
     waited: Duration,
 ) -> Option<NodeId> {
-    let limit = if shard.has_sealed_peer() { LATE_FLUSH_WAIT_MAX } else { FLUSH_WAIT_MAX };
+    let limit =
+        if shard.peer_regions().has_any_sealed() { LATE_FLUSH_WAIT_MAX } else { FLUSH_WAIT_MAX };
     if limit <= waited {
         return None;
     }
@@ -81,7 +82,7 @@ pub(super) async fn seal(
     shard.set_prepared(checked.is_ok());
     checked?;
     splits.begin(SplitStep::Seal)?;
-    if let Some(&region) = shard.unprepared_regions().first() {
+    if let Some(&region) = shard.peer_regions().unprepared().first() {
         return Err(Wait::Region(topology.region_name(region)));
     }
     if !splits.shards.split_decision().allows_seal(id) {

@@ -20,13 +20,13 @@ impl Puller {
         let compare = async {
             let mut backoff = Backoff::new(self.config.retry_min, self.config.retry_max);
             let mut is_unanswered = false;
-            while is_unanswered || !shard.has_contact(peer) || is_fenced {
+            while is_unanswered || !shard.trust().has_contact(peer) || is_fenced {
                 is_unanswered = false;
                 if is_fenced || self.setting().paused {
                     is_unanswered = !self.compare_with_any_node().await;
                     // A fenced region is usually gone, so the start check waits for one attempt only.
                     if is_fenced || !is_unanswered {
-                        shard.record_contact(peer, Vec::new());
+                        shard.trust().record_contact(peer, Vec::new());
                     }
                 }
                 tokio::time::sleep(backoff.next_pause()).await;

@@ -38,7 +38,7 @@ impl Puller {
         if self.shard.store().has_parts() && !contact.omits_users {
             let mut whole = contact.handshake_on(|_| true);
             whole.histories.extend(handshake.histories.clone());
-            self.shard.look_for_lost_writes(&whole, refusal.is_empty());
+            self.shard.commits().look_for_lost_writes(&whole, refusal.is_empty());
         }
         let is_vouched = topology.regions.is_vouched(self.peer.id, address);
         // A copy of the peer has regressed, too, and must not stop its original.
@@ -79,7 +79,7 @@ impl Puller {
         incarnation: u32,
         link_addresses: &[String],
     ) -> Result<(), PullError> {
-        self.shard.record_contact(self.peer.id, Vec::new());
+        self.shard.trust().record_contact(self.peer.id, Vec::new());
         // The peer may have moved, and left its old disks behind.
         if self.shard.id() == self.shard.topology().catalog_shard()
             && !runs_elsewhere(&self.control.shards, &self.channels, &self.peer, link_addresses)
@@ -140,6 +140,7 @@ impl Puller {
                 let created = own.unwrap_or(theirs.created);
                 let namespace = Namespace { id, created, ..Namespace::default_namespace() };
                 self.shard
+                    .policies()
                     .record_policy(NamespacePolicy::initial(&namespace), false, deadline)
                     .await?;
             }

@@ -24,11 +24,11 @@ impl Puller {
     ) -> Result<(Halves, pb::OpenResponse), PullError> {
         let requested = self.request_stream(address, own).await;
         if self.has_descendants_in(&requested, own)
-            && !self.shard.has_contact(self.peer.id)
+            && !self.shard.trust().has_contact(self.peer.id)
             && Box::pin(self.check_descendants(own)).await?
             && self.shard.id() != self.shard.topology().catalog_shard()
         {
-            self.shard.record_contact(self.peer.id, Vec::new());
+            self.shard.trust().record_contact(self.peer.id, Vec::new());
         }
         requested
     }

@@ -20,7 +20,7 @@ impl Puller {
     /// Lets no recovery cut short a restore of data that no other region can complete, unless it cannot
     /// continue anyway.
     pub(super) fn check_restore_can_end(&self, incarnation: u32) -> Result<(), PullError> {
-        if self.shard.newest_member().incarnation < incarnation
+        if self.shard.trust().newest_member().incarnation < incarnation
             && self.shard.restore().imports_only_copy()
             && !self.control.shards.catalog_shard().restore().is_overtaken()
         {
@@ -50,7 +50,7 @@ impl Puller {
     /// Lets no shard be the first to begin an incarnation while another shard has no leader. A forced recovery
     /// of that shard would have to end the incarnation, and so give up the writes that only this region has.
     pub(super) fn check_all_shards_can_begin(&self, incarnation: u32) -> Result<(), PullError> {
-        if self.shard.newest_member().incarnation >= incarnation {
+        if self.shard.trust().newest_member().incarnation >= incarnation {
             return Ok(());
         }
         let shards = &self.control.shards;

@@ -220,7 +220,7 @@ impl<'a> Stream<'a> {
         let (shard, config) = (&self.puller.shard, &self.puller.config);
         let budgeted = |(&id, it): (&NamespaceId, &Subscription)| match it.pending.bytes() {
             0 => 0,
-            bytes if it.is_paced() || !shard.stamp(id).covers(it.pending_stamp) => {
+            bytes if it.is_paced() || !shard.policies().stamp(id).covers(it.pending_stamp) => {
                 bytes.saturating_sub(config.in_flight_bytes + config.max_batch_bytes)
             }
             bytes => bytes,

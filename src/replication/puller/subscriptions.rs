@@ -154,7 +154,7 @@ impl Stream<'_> {
             };
             deferred.contains(&id)
                 || self.subscriptions.get(&id).is_some_and(is_active)
-                || !shard.has_carried_out(id)
+                || !shard.policies().has_carried_out(id)
         });
         Ok(())
     }
@@ -277,9 +277,14 @@ impl Stream<'_> {
         }
         let awaited = self.puller.paths.awaited(id, &frontier);
         let is_awaited = self.puller.paths.is_awaited(id);
-        let position =
-            Position { frontier, stamp: shard.stamp(id), awaited, is_awaited, waits_for };
-        shard.holds(id).then_some(position)
+        let position = Position {
+            frontier,
+            stamp: shard.policies().stamp(id),
+            awaited,
+            is_awaited,
+            waits_for,
+        };
+        shard.policies().holds(id).then_some(position)
     }
 
     fn relay_request(&self, id: NamespaceId, has_policy: bool) -> RelayRequest {
@@ -288,7 +293,7 @@ impl Stream<'_> {
             return self.relayed.clone();
         }
         let mut request = self.puller.paths.relayed_in(id, peer);
-        if !shard.is_holder(id, peer) {
+        if !shard.holders().include(id, peer) {
             // A leaver hands over its whole cut. It applies nothing more, so little arrives twice.
             request.changes.extend(shard.topology().regions().iter().map(|region| region.id));
             request.omits_own = false;

@@ -50,7 +50,7 @@ impl Puller {
         for namespace in self.unshared(contact)? {
             if self.shard.store().policy(namespace.id).is_none() {
                 let initial = NamespacePolicy::initial(&namespace);
-                self.shard.record_policy(initial, false, deadline).await?;
+                self.shard.policies().record_policy(initial, false, deadline).await?;
             }
         }
         Ok(())

@@ -29,7 +29,7 @@ pub(super) fn each_entry(
     send: &mut dyn FnMut(Bytes) -> bool,
 ) -> Result<(), StorageError> {
     let (store, epoch, kept_at) =
-        (shard.store(), shard.stamp(namespace).epoch, shard.clock().now());
+        (shard.store(), shard.policies().stamp(namespace).epoch, shard.clock().now());
     let (index, frontier) = (shard.late_index(namespace)?, shard.frontier(namespace));
     let lacks_cut = epoch.kind() != EpochKind::Planned && !index.takeovers.contains_key(&epoch);
     let pruned =

@@ -192,7 +192,7 @@ impl Repair {
         if purpose != Purpose::Check {
             self.finish_earlier_repair().await?;
         }
-        let can_regain = self.shard.holds(self.namespace.id);
+        let can_regain = self.shard.policies().holds(self.namespace.id);
         if can_regain && purpose == Purpose::Check {
             return self.regain().await;
         }
@@ -251,11 +251,11 @@ impl Repair {
     ) -> Result<Comparison<'_>, RepairError> {
         let comparison = self.compare(sent_values).await?;
         let own = self.shard.actor();
-        let was_held = self.shard.holds(self.namespace.id);
+        let was_held = self.shard.policies().holds(self.namespace.id);
         // The current frontier, because the peer may have pulled writes since the snapshot.
         let frontier = self.shard.frontier(self.namespace.id);
         // A region that has erased the namespace lacks its own writes without having lost them.
-        let is_held = was_held && self.shard.holds(self.namespace.id);
+        let is_held = was_held && self.shard.policies().holds(self.namespace.id);
         if is_held && frontier.get(own) < comparison.source_frontier.get(own) {
             return Err(RepairError::OwnChangeUnknown);
         }

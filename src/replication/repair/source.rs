@@ -117,7 +117,7 @@ impl<'a> Session<'a> {
             }
             return Err(withheld(closed));
         }
-        let was_holding = shard.stage_of(namespace) == Stage::Holding;
+        let was_holding = shard.policies().stage_of(namespace) == Stage::Holding;
         // A list of differences changes nothing.
         if !open.keys_only {
             check_history(shard, namespace, &receiver_frontier)
@@ -246,8 +246,9 @@ impl<'a> Session<'a> {
     /// The namespace's rate; 0 for none. A handover, an awaited peer and a list of differences have none.
     fn rate(&self) -> u64 {
         let (shard, namespace) = (&self.gate.shard, self.namespace);
-        let is_free =
-            self.keys_only || !shard.holds(namespace) || Awaited::exists(self.gate, namespace);
+        let is_free = self.keys_only
+            || !shard.policies().holds(namespace)
+            || Awaited::exists(self.gate, namespace);
         if is_free { 0 } else { policy_rate(shard, namespace) }
     }
 

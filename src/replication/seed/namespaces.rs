@@ -122,7 +122,7 @@ impl Puller {
     pub(crate) fn awaits_data(&self, id: NamespaceId) -> Option<Arc<Recorded>> {
         let recorded = self.shard.store().policy(id).filter(|_| !self.awaits_split(id));
         recorded.filter(|recorded| match recorded.stage {
-            Stage::Seeding => self.shard.counted(id).contains(&self.peer.id),
+            Stage::Seeding => self.shard.holders().counted(id).contains(&self.peer.id),
             Stage::Returning => recorded.version().holds(self.peer.id),
             Stage::Absent | Stage::Holding | Stage::Leaving | Stage::Suspended => false,
         })
@@ -135,7 +135,7 @@ impl Puller {
         recorded: &Recorded,
     ) -> Result<(), PullError> {
         let id = recorded.version().namespace;
-        let need = || self.shard.with_standing(id, |standing, _| self.need(standing));
+        let need = || self.shard.holders().with_standing(id, |standing, _| self.need(standing));
         if let Some(Need::Copy { accepts_leaver }) = need()
             && let Some(namespace) = self.namespace(id)
         {
@@ -152,7 +152,11 @@ impl Puller {
             }
         }
         if let Some(Need::Hold(recorded)) = need()
-            && self.shard.take_step(&recorded, Step::Hold, Instant::now() + INGEST_TIMEOUT).await?
+            && self
+                .shard
+                .policies()
+                .take_step(&recorded, Step::Hold, Instant::now() + INGEST_TIMEOUT)
+                .await?
         {
             self.copies.forget(id);
         }
@@ -210,7 +214,7 @@ impl Puller {
             || handshake.histories.get(&id).map(|it| it.shared_writes()).unwrap_or_default();
         let step = if may_keep { Step::Keep } else { Step::Reset(shared()) };
         self.copies.forget(id);
-        self.shard.take_step(&recorded, step, Instant::now() + INGEST_TIMEOUT).await?;
+        self.shard.policies().take_step(&recorded, step, Instant::now() + INGEST_TIMEOUT).await?;
         Ok(())
     }
 }

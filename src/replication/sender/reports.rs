@@ -128,7 +128,7 @@ impl ChangeSender {
             }
             // The report of an old disk image would deny writes that are still on their way. The start
             // checks themselves may need relays of the catalog, which are chosen by its reports.
-            let may_report = shard.is_trusted() || namespace.is_system();
+            let may_report = shard.trust().is_trusted() || namespace.is_system();
             let reports = if may_report {
                 subscription.reports.reports(shard, namespace)
             } else {

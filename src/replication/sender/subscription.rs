@@ -200,7 +200,8 @@ impl Subscription {
         };
         needs_deferred()
             || (self.pacer.schedule().bytes_per_second != 0
-                && (shard.waits_for(self.namespace, *peer, &self.acknowledged) || needs_cut()))
+                && (shard.policies().waits_for(self.namespace, *peer, &self.acknowledged)
+                    || needs_cut()))
     }
 
     /// The next changes; `None` if all that are due are sent.
@@ -261,7 +262,7 @@ impl Subscription {
             return Some(Due::All);
         }
         let mut urgent = self.awaited.clone();
-        if let Some(requested) = shard.watch_urgent().borrow().get(&self.namespace) {
+        if let Some(requested) = shard.policies().watch_urgent().borrow().get(&self.namespace) {
             urgent.join(requested);
         }
         // A handover and the opening of an epoch wait for the cut.

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use tombolo_service::{Backend, clean_up_commits, copy_marks, settle_with_functions};
-use tombolo_shard::{CollectConfig, Collector, Scrubber, Shards};
+use tombolo_shard::Shards;
+use tombolo_upkeep::{Backfill, CollectConfig, Collector, Scrubber};
 
 use super::{Node, start::Data};
 use crate::{
@@ -25,14 +26,15 @@ impl Node {
             history_time: config.watch.history_time,
             ledger: config.ledger.clone(),
         };
-        let collector = Collector::new(shards.clone(), collect_config, backend.regions());
+        let upkeep = self.control.upkeep.clone();
+        let collector = Collector::new(upkeep.cleanup, collect_config, backend.regions());
         tasks.spawn("cleanup", collector.run(stop()));
-        let scrubber = Scrubber::new(shards.clone(), config.storage.scrub_interval);
+        tasks.spawn("compaction", upkeep.compactor.run(stop()));
+        let scrubber = Scrubber::new(shards.clone(), config.storage.scrub_interval, upkeep.scrubs);
         tasks.spawn("scrub", scrubber.run(stop()));
-        tasks.spawn("indexes", shards.clone().build_indexes(stop()));
+        tasks.spawn("indexes", Backfill::new(shards.clone()).run(stop()));
         tasks.spawn("sizes", shards.clone().measure_sizes(stop()));
-        let (policies, erasure_stop) = (self.control.policies.clone(), stop());
-        tasks.spawn("erasure", async move { policies.purges.run(erasure_stop).await });
+        tasks.spawn("erasure", upkeep.purges.run(stop()));
         let (store, headroom) = (self.store.clone(), Arc::clone(&data.headroom));
         let reserve_bytes = config.storage.reserve_bytes;
         let copies = CopyRetention { store: store.clone(), shards: shards.clone(), reserve_bytes };

@@ -231,6 +231,7 @@ impl Node {
         let link_metrics = LinkMetrics { links: links.statuses(), shards: shards.clone() };
         registry.register_collector(Box::new(link_metrics));
         registry.register_collector(Box::new(shards.clone()));
+        registry.register_collector(Box::new(self.control.upkeep.clone()));
         registry.register_collector(Box::new(PlacementMetrics(self.control.clone())));
         registry.register_collector(Box::new(SplitMetrics(overview)));
         registry.register_collector(Box::new(self.log.clone()));

@@ -443,7 +443,7 @@ async fn catch_up(
 async fn await_policies(shard: &Shard, deadline: Instant) {
     let policies = shard.topology().policies.current();
     for &namespace in policies.namespaces.keys() {
-        shard.settled_policy(namespace, deadline).await;
+        shard.policies().settled_policy(namespace, deadline).await;
     }
 }
 

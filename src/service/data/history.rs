@@ -124,7 +124,7 @@ impl HistoryApi {
             check()?;
             let page = shard.store().history(&query)?;
             check()?;
-            shard.check_still_held(id)?;
+            shard.policies().check_still_held(id)?;
             shard.check_open()?;
             Ok::<_, ShardError>(page)
         };

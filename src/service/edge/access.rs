@@ -124,8 +124,8 @@ impl Access {
     pub fn pending_check(&self, extensions: &Extensions) -> Option<BoxFuture<'static, ()>> {
         let shard = self.enforced()?.shards.catalog_shard();
         let has_grants = || extensions.get::<Caller>().is_some_and(|it| it.grants().is_some());
-        let shard = (shard.is_checking_start() && has_grants()).then(|| shard.clone())?;
-        Some(Box::pin(async move { shard.wait_for_start_check().await }))
+        let shard = (shard.trust().is_checking_start() && has_grants()).then(|| shard.clone())?;
+        Some(Box::pin(async move { shard.trust().wait_for_start_check().await }))
     }
 
     /// The caller of a request that was admitted.

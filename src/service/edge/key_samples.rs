@@ -190,7 +190,7 @@ impl Gateway {
         let (topology, catalog) = (self.topology(), self.shards().catalog().current());
         catalog.with_id(id).is_some_and(|it| catalog.shared_number(it).is_none())
             && topology.policies.of(id).is_none_or(|it| it.policy.version.holds(topology.region))
-            && self.shards().catalog_shard().holds(id)
+            && self.shards().catalog_shard().policies().holds(id)
     }
 
     /// A namespace that may be sampled, if the caller has a grant there.

@@ -59,7 +59,8 @@ impl Gateway {
         let epoch = self.current_epoch(shard, namespace.id, call).await?;
         let message = &self.await_request(namespace, (shard.id(), needed), count);
         let local = || async {
-            let coverage = shard.wait_replicated(namespace.id, needed, count, call.deadline).await;
+            let coverage =
+                shard.holders().wait_replicated(namespace.id, needed, count, call.deadline).await;
             coverage.map_err(|error| self.status(error))
         };
         let call = &CallOptions { retry_safety: RetrySafety::ReadOnly, ..call.clone() };
@@ -79,7 +80,7 @@ impl Gateway {
         // After the deadline, the leader cannot be asked, and the wait has failed anyway.
         let present = match count <= coverage.applied.len() {
             true => self.current_epoch(shard, namespace.id, call).await?,
-            false => shard.stamp(namespace.id).epoch,
+            false => shard.policies().stamp(namespace.id).epoch,
         };
         if present != epoch {
             let text = format!(
@@ -165,7 +166,7 @@ impl Gateway {
             let latest = Consistency::Linearizable;
             Box::pin(self.prepare_read(shard, namespace, &latest, call.deadline)).await?;
         }
-        Ok(shard.stamp(namespace).epoch)
+        Ok(shard.policies().stamp(namespace).epoch)
     }
 
     /// Waits until `count` other regions have all writes of a namespace that a session has seen.

@@ -262,7 +262,8 @@ pub(crate) fn explain(shards: &Shards, error: ShardError) -> Status {
         let text = format!("namespace `{name}` was deleted");
         return Reason::NamespaceNotFound.status(text, &[("namespace", name)]);
     }
-    let next = replica.as_ref().and_then(|it| it.with_standing(namespace, |it, _| it.next()));
+    let next =
+        replica.as_ref().and_then(|it| it.holders().with_standing(namespace, |it, _| it.next()));
     let awaited = match next {
         Some(Next::Wait(regions) | Next::OpenAfterLeases(regions)) => regions,
         Some(Next::Rest | Next::Take(_)) | None => BTreeSet::new(),

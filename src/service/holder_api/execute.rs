@@ -59,7 +59,7 @@ pub(crate) async fn serve_write(
             Reason::OutcomeUnknown.status("the shard has moved or split during the write", &[])
         );
     }
-    shard.send_at_once_to(namespace, caller.region, options.deadline);
+    shard.policies().send_at_once_to(namespace, caller.region, options.deadline);
     // The response may have values, and the caller may have been removed meanwhile.
     regions.policy_for(caller.region, &shard, namespace).map_err(|status| {
         let text = format!("the holders changed during the write: {}", status.message());

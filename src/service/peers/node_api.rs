@@ -7,7 +7,7 @@ use std::{
 };
 
 use tokio::time::Instant;
-use tombolo_control::{Control, Purges};
+use tombolo_control::Control;
 use tombolo_core::{
     NamespaceId, NodeId,
     clock_guard::ClockState,
@@ -18,6 +18,7 @@ use tombolo_edge::{checks::Checks, gateway::Gateway, reason::Reason};
 use tombolo_net::{Caller, Principal, is_loopback, may_be_from};
 use tombolo_proto::internal::v1::{self as pb, node_service_server::NodeService};
 use tombolo_shard::{FitNodes, catalog::Region};
+use tombolo_upkeep::Purges;
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::{
@@ -243,8 +244,7 @@ impl NodeService for NodeApi {
         let low_disk_free_bytes = headroom.is_low().then(|| headroom.free_bytes());
         let reports = |asked: &[u32], report: fn(&Purges, NamespaceId) -> Option<bytes::Bytes>| {
             let encode = |&namespace: &u32| {
-                let report =
-                    report(&self.gateway.control().policies.purges, NamespaceId(namespace))?;
+                let report = report(&self.gateway.control().upkeep.purges, NamespaceId(namespace))?;
                 Some(pb::ErasureReport { namespace, report })
             };
             asked.iter().take(Purges::ERASURES_PER_PROBE).filter_map(encode).collect()

@@ -5,41 +5,9 @@
 //!
 //! Not here: admitting nodes (`tombolo-control`), and the check before a policy is written (`tombolo-service`).
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
+use tombolo_core::{NodeId, policy::Version};
 
-use tombolo_core::{NamespaceId, NodeId, policy::Version, roster::Roster};
-
-use super::{CatalogPolicy, Topology};
 use crate::{shard::Shard, shards::Shards};
-
-/// Whether this node, and its whole region, encrypt their files.
-#[derive(Clone, Debug)]
-pub struct Encrypted {
-    pub node: bool,
-    region: Arc<AtomicBool>,
-}
-
-impl Encrypted {
-    pub fn new(node: bool) -> Self {
-        Self { node, region: Arc::default() }
-    }
-
-    pub(super) fn follow(&self, roster: &Roster) {
-        self.region.store(roster.is_encrypted, Ordering::Release);
-    }
-}
-
-impl Topology {
-    /// Whether a namespace requires encryption of this region, which is not known to have it.
-    pub fn lacks_encryption_for(&self, namespace: NamespaceId) -> bool {
-        let requires = |it: Arc<CatalogPolicy>| it.policy.version.needs_encryption_in(self.region);
-        !self.encrypted.region.load(Ordering::Acquire)
-            && self.policies.of(namespace).is_some_and(requires)
-    }
-}
 
 /// Whether a shard's replicas have the encryption that a version requires. Read the version first.
 pub async fn has_required_encryption(shards: &Shards, shard: &Shard, version: &Version) -> bool {

@@ -4,34 +4,15 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use tombolo_core::{
-    Actor, Dot, HybridTime, NamespaceId, RegionId, ShardId, VersionVector,
-    erasure::{ErasureMarks, ErasureProgress, KeyErasure, Reach, RecentErasures},
+    Dot, HybridTime, NamespaceId, ShardId, VersionVector,
+    erasure::{ErasureProgress, KeyErasure, Reach, RecentErasures},
 };
 use tombolo_storage::ScanRange;
 use tombolo_tasks::blocking;
+use tombolo_topology::{NamespaceErasures, PolicyView, Scope};
 
-use super::{
-    policies::{PolicyView, Scope, ranges},
-    view::read_catalog,
-};
+use super::{policies::ranges, view::read_catalog};
 use crate::{error::ShardError, shard::Shard, shards::Shards};
-
-/// What the catalog has on the erasures of a namespace's keys.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NamespaceErasures {
-    /// All erasures that were ever made.
-    pub made: VersionVector,
-    pub progress: BTreeMap<RegionId, ErasureProgress>,
-    pub(crate) recent: Option<Arc<RecentErasures>>,
-}
-
-impl NamespaceErasures {
-    /// What a region has published in an incarnation.
-    pub fn marks_of(&self, Actor { region, incarnation }: Actor) -> ErasureMarks {
-        let published = self.progress.get(&region).map(|it| it.marks.clone());
-        published.unwrap_or_default().of_incarnation(incarnation)
-    }
-}
 
 /// Reads those of the namespaces in `scope` that have any.
 pub(super) fn read_all(
@@ -108,7 +89,10 @@ fn read_between(
 
 impl Shards {
     /// The erasures that `upto` covers and `after` does not, and what a shard can have of their keys.
-    pub(crate) async fn read_erasures(
+    ///
+    /// # Errors
+    /// If the catalog cannot be read, or is incomplete.
+    pub async fn read_erasures(
         &self,
         shard: ShardId,
         namespace: NamespaceId,

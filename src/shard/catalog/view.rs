@@ -21,6 +21,7 @@ use tombolo_core::{
     recent::Cursor,
 };
 use tombolo_storage::{ScanRange, ShardStore, SharedMap, Summary};
+use tombolo_topology::publish;
 
 use self::collisions::Collision;
 use super::{
@@ -178,15 +179,6 @@ impl Catalog {
     }
 }
 
-/// Replaces a value, and notifies subscribers if it differs.
-pub(super) fn publish<T: PartialEq + ?Sized>(current: &watch::Sender<Arc<T>>, new: Arc<T>) {
-    current.send_if_modified(|current| {
-        let differs = *current != new;
-        *current = new;
-        differs
-    });
-}
-
 /// Runs `read`, unless `last` shows that it has already read the present records of a namespace.
 fn read_changed<E>(
     store: &ShardStore,
@@ -338,7 +330,7 @@ pub fn read_records(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::tests::{open, write};
+    use crate::testing::{open, write};
 
     #[test]
     fn records_are_read_again_only_after_a_change_or_an_error() {

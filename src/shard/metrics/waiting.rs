@@ -1,4 +1,4 @@
-//! The metrics of data that waits for other regions: writes at risk, changes and tombstones. Also
+//! The metrics of data that waits for other regions: writes at risk. Also
 //! the memberships, which decide for whom it waits.
 
 use std::{collections::BTreeSet, fmt};
@@ -46,23 +46,6 @@ impl Shards {
                 |(_, unheard)| unheard.len() as u64,
             )?;
 
-        let led: Vec<_> = self.led().filter(|it| !it.is_retired()).map(|it| it.id()).collect();
-        let kept = &self.cleanup.kept;
-        out.each(["namespace"], namespaces().map(|it| ([&it.name], kept.log_share(&led, it.id))))
-            .gauge(
-            "tombolo_change_log_used_ratio",
-            "Share of replication.change_log_bytes that is kept for other regions, in the \
-                 fullest shard that this node leads; at 1, they need a repair",
-            |share| *share,
-        )?;
-        let peers = self.topology().peers().into_iter();
-        out.each(["peer_region"], peers.map(|peer| ([peer.name], kept.tombstones(&led, peer.id))))
-            .gauge(
-                "tombolo_tombstones_blocked",
-                "Tombstones that are kept because the region has not reported them as applied, in \
-                 shards that this node leads",
-                |count| *count,
-            )?;
         let single = namespaces().filter(|namespace| self.has_only_copy(namespace.id));
         out.gauge(
             "tombolo_single_copy_namespaces",
@@ -76,10 +59,11 @@ impl Shards {
     fn has_only_copy(&self, namespace: NamespaceId) -> bool {
         let (shard, topology) = (self.catalog_shard(), self.topology());
         let members = shard.store().members();
-        let states =
-            || shard.holders(namespace).into_iter().map(|region| members.get(region).state);
+        let states = || {
+            shard.holders().others(namespace).into_iter().map(|region| members.get(region).state)
+        };
         shard.check_active().is_ok()
-            && shard.is_holder(namespace, topology.region)
+            && shard.holders().include(namespace, topology.region)
             && states().all(MemberState::is_excluded)
             && states().any(|state| state == MemberState::Fenced)
     }
@@ -106,19 +90,20 @@ impl Shards {
     /// the namespace, or the change log cannot be read.
     fn total_risk(&self, namespace: NamespaceId) -> Option<(RiskSize, BTreeSet<RegionId>)> {
         let peers = self.topology().peers();
-        let is_shared = |shard: &Shard| peers.iter().any(|it| shard.is_holder(namespace, it.id));
+        let is_shared =
+            |shard: &Shard| peers.iter().any(|it| shard.holders().include(namespace, it.id));
         if !self.local_replicas().any(|it| is_shared(&it)) {
             return None;
         }
-        let mut sources = self.led().filter(|shard| shard.can_be_at_risk(namespace));
+        let mut sources = self.led().filter(|shard| shard.risk().can_be_at_risk(namespace));
         let mut unheard = BTreeSet::new();
         let total = sources.try_fold(RiskSize::default(), |total, shard| {
-            let risk = shard.risk_size(namespace);
+            let risk = shard.risk().size(namespace);
             let risk = risk
                 .inspect_err(|error| tracing::warn!(%error, "cannot read the writes at risk"))
                 .ok()?;
             if risk.writes > 0 {
-                unheard.extend(shard.replicated_seq(namespace).1);
+                unheard.extend(shard.risk().replicated_seq(namespace).1);
             }
             Some(RiskSize {
                 writes: total.writes + risk.writes,

@@ -189,7 +189,8 @@ impl Leases<'_> {
         let (namespace, now) = (recorded.version().namespace, Instant::now());
         let answers = self.with_lease(recorded, |it| (it.term, it.answers.clone()));
         let Some((term, answers)) = answers else { return false };
-        let quorum = self.shard.with_standing(namespace, |it, _| it.quorum(|it| answers.has(it)));
+        let quorum =
+            self.shard.holders().with_standing(namespace, |it, _| it.quorum(|it| answers.has(it)));
         let confirmed_at = quorum.and_then(|quorum| answers.confirmed_at(&quorum, now));
         let Some(confirmed_at) = confirmed_at else { return false };
         let verdict = (stamp, (confirmed_at + isolation_after(recorded)).min(now + VERDICT_TIME));
@@ -251,7 +252,7 @@ impl Leases<'_> {
             let is_asked = !epochs.is_empty() && !members.get(region).state.is_excluded();
             is_asked.then_some(Inquiry { region, epochs, term, sent_at })
         };
-        Some(self.shard.known_regions(&members).into_iter().filter_map(inquiry).collect())
+        Some(self.shard.holders().known_regions(&members).into_iter().filter_map(inquiry).collect())
     }
 
     /// Waits until a request lacks a lease.
@@ -293,8 +294,8 @@ impl Leases<'_> {
         let is_newcomer =
             recorded.stage == Stage::Seeding && version.settings.failover == FailoverMode::Manual;
         // A region on an old disk image would confirm an epoch that it has left.
-        let is_member =
-            self.shard.is_trusted() && self.shard.store().with_members(|it| it.admits(caller));
+        let is_member = self.shard.trust().is_trusted()
+            && self.shard.store().with_members(|it| it.admits(caller));
         if !(is_holding || is_newcomer) || !is_member || !version.holds(caller.region) {
             return None;
         }

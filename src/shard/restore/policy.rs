@@ -21,7 +21,8 @@ impl Restore<'_> {
         let members = self.shard.store().members();
         let is_only_copy = |namespace| {
             self.shard
-                .holders(namespace)
+                .holders()
+                .others(namespace)
                 .into_iter()
                 .all(|holder| members.get(holder).state.is_excluded())
         };
@@ -38,11 +39,11 @@ impl Restore<'_> {
         deadline: Instant,
     ) -> Result<(), ShardError> {
         let namespace = policy.version.namespace;
-        self.shard.record_policy(policy, true, deadline).await?;
+        self.shard.policies().record_policy(policy, true, deadline).await?;
         // The catalog's shard takes no steps after its split.
         match self.shard.store().policy(namespace).filter(|_| !self.shard.is_sealed()) {
             Some(recorded) if recorded.is_holder() && recorded.stage != Stage::Holding => {
-                self.shard.take_step(&recorded, Step::Hold, deadline).await.map(drop)
+                self.shard.policies().take_step(&recorded, Step::Hold, deadline).await.map(drop)
             }
             Some(_) | None => Ok(()),
         }

@@ -10,7 +10,7 @@ use tombolo_core::{
 };
 use tombolo_tasks::blocking;
 
-use crate::{catalog::Region, error::ShardError, shard::Shard};
+use crate::{WritesAtRisk, catalog::Region, error::ShardError};
 
 /// For this long, a new leader waits for the confirmations that its predecessor had not stored.
 const NEW_LEADER_WAIT: Duration = Duration::from_secs(3);
@@ -24,13 +24,13 @@ pub(crate) struct LagChecks {
     waits_until: Option<(u64, Instant)>,
 }
 
-impl Shard {
+impl WritesAtRisk<'_> {
     /// The age of a write of this region, also if the change log no longer has it. Blocks on the disk.
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub fn age_of(&self, namespace: NamespaceId, dot: Dot) -> Result<Duration, ShardError> {
-        let now_ms = self.clock().now().physical_ms();
+    pub fn age_of(self, namespace: NamespaceId, dot: Dot) -> Result<Duration, ShardError> {
+        let now_ms = self.shard.clock().now().physical_ms();
         let age_ms = self
             .time_of(namespace, dot)?
             .map_or(0, |time| now_ms.saturating_sub(time.physical_ms()));
@@ -41,8 +41,8 @@ impl Shard {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub fn trimmed_for_all(&self, namespace: NamespaceId) -> Result<u64, ShardError> {
-        let (store, actor) = (self.store(), self.actor());
+    pub fn trimmed_for_all(self, namespace: NamespaceId) -> Result<u64, ShardError> {
+        let (store, actor) = (self.shard.store(), self.shard.actor());
         let lacking = match store.annex(namespace, AnnexKey::TrimmedTimes)? {
             Some(AnnexEntry::TrimmedTimes(times)) => {
                 times.into_keys().find(|dot| dot.actor == actor)
@@ -53,8 +53,8 @@ impl Shard {
             .map_or_else(|| store.trimmed(namespace).get(actor), |dot| dot.seq.saturating_sub(1)))
     }
 
-    fn time_of(&self, namespace: NamespaceId, dot: Dot) -> Result<Option<HybridTime>, ShardError> {
-        let store = self.store();
+    fn time_of(self, namespace: NamespaceId, dot: Dot) -> Result<Option<HybridTime>, ShardError> {
+        let store = self.shard.store();
         if dot.seq <= store.trimmed(namespace).get(dot.actor)
             && let Some(AnnexEntry::TrimmedTimes(times)) = store.annex(namespace, AnnexKey::TrimmedTimes)?
             // Changes that were on their way may have arrived since the time was noted.
@@ -64,32 +64,46 @@ impl Shard {
         }
         let time = store.oldest_change_time(namespace, dot.actor, dot.seq)?;
         Ok(time.map(|time| {
-            if dot.actor == self.actor() { self.made_at(namespace, dot.seq, time) } else { time }
+            if dot.actor == self.shard.actor() {
+                self.shard.made_at(namespace, dot.seq, time)
+            } else {
+                time
+            }
         }))
     }
 
     /// Before the change log is trimmed `upto` a position, stores the time of each holder's next write below that.
-    pub(crate) async fn note_trimmed_times(
-        &self,
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn note_trimmed_times(
+        self,
         namespace: NamespaceId,
         upto: &VersionVector,
         deadline: Instant,
     ) -> Result<(), ShardError> {
-        let (topology, actor) = (self.topology(), self.actor());
+        let (topology, actor) = (self.shard.topology(), self.shard.actor());
         // After its split, the catalog's shard takes no change of an annex.
-        if self.is_sealed() {
+        if self.shard.is_sealed() {
             return Ok(());
         }
-        let holders =
-            topology.peers().into_iter().filter(|peer| self.is_holder(namespace, peer.id));
-        let confirmed = holders
-            .map(|peer| self.confirmed(namespace, self.actor_of(peer.id)).unwrap_or_default());
+        let holders = topology
+            .peers()
+            .into_iter()
+            .filter(|peer| self.shard.holders().include(namespace, peer.id));
+        let confirmed = holders.map(|peer| {
+            self.shard
+                .peer_regions()
+                .confirmed(namespace, self.shard.actor_of(peer.id))
+                .unwrap_or_default()
+        });
         let next = confirmed.map(|confirmed| Dot { actor, seq: confirmed.get(actor) + 1 });
-        let (shard, dots) = (self.clone(), Vec::from_iter(next.filter(|&dot| upto.covers(dot))));
+        let (shard, dots) =
+            (self.shard.clone(), Vec::from_iter(next.filter(|&dot| upto.covers(dot))));
         let (times, noted) = blocking(move || {
             let mut times = BTreeMap::new();
             for dot in dots {
-                times.extend(shard.time_of(namespace, dot)?.map(|time| (dot, time)));
+                times.extend(shard.risk().time_of(namespace, dot)?.map(|time| (dot, time)));
             }
             Ok::<_, ShardError>((times, shard.store().annex(namespace, AnnexKey::TrimmedTimes)?))
         })
@@ -97,7 +111,7 @@ impl Shard {
         if times.is_empty() || noted == Some(AnnexEntry::TrimmedTimes(times.clone())) {
             return Ok(());
         }
-        self.change_annex(namespace, AnnexChange::NoteTrimmedTimes(times), deadline).await
+        self.shard.change_annex(namespace, AnnexChange::NoteTrimmedTimes(times), deadline).await
     }
 
     /// The age of the oldest write at risk, if it exceeds `max_lag`. Only meaningful on the leader.
@@ -110,26 +124,26 @@ impl Shard {
     /// # Errors
     /// If the store cannot be read.
     pub async fn lag_beyond(
-        &self,
+        self,
         namespace: NamespaceId,
         max_lag: Duration,
         deadline: Instant,
     ) -> Result<Option<Duration>, ShardError> {
-        let checks = &self.inner.lag_checks;
+        let checks = self.lag_checks;
         if checks
             .lock()
             .confirmed_until
             .get(&namespace)
             .is_some_and(|until| until.elapsed() <= max_lag)
-            || !self.topology().peers().iter().any(|peer| self.can_confirm(namespace, peer))
+            || !self.shard.topology().peers().iter().any(|peer| self.can_confirm(namespace, peer))
         {
             return Ok(None);
         }
-        let mut acknowledged = self.peers().watch_acknowledged();
+        let mut acknowledged = self.shard.peers().watch_acknowledged();
         let answer_by = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
         loop {
-            let (shard, now) = (self.clone(), Instant::now());
-            let age = blocking(move || shard.risk_size(namespace)).await?.age;
+            let (shard, now) = (self.shard.clone(), Instant::now());
+            let age = blocking(move || shard.risk().size(namespace)).await?.age;
             checks
                 .lock()
                 .confirmed_until
@@ -137,7 +151,7 @@ impl Shard {
             if age <= max_lag {
                 return Ok(None);
             }
-            let term = self.group().metrics().term;
+            let term = self.shard.group().metrics().term;
             checks.lock().waits_until.take_if(|(other, _)| *other != term);
             let until = checks
                 .lock()
@@ -158,12 +172,13 @@ impl Shard {
     }
 
     /// Whether a region holds a namespace, and has finished its first copy.
-    fn can_confirm(&self, namespace: NamespaceId, peer: &Region) -> bool {
-        let (topology, policies) = (self.topology(), self.topology().policies.current());
+    fn can_confirm(self, namespace: NamespaceId, peer: &Region) -> bool {
+        let (topology, policies) =
+            (self.shard.topology(), self.shard.topology().policies.current());
         let progress = policies
             .progress(namespace, peer.id)
-            .and_then(|it| it.shard(topology.tree(), self.id()));
-        self.is_holder(namespace, peer.id)
+            .and_then(|it| it.shard(topology.tree(), self.shard.id()));
+        self.shard.holders().include(namespace, peer.id)
             && peer.member().state == MemberState::Active
             && progress.is_none_or(|it| !matches!(it.stage, Stage::Absent | Stage::Seeding))
     }

@@ -2,7 +2,7 @@
 //! operators must review are kept.
 //!
 //! The data is deleted by ranges, which takes the same time for any amount of it. It stays in the files
-//! until they are compacted (`crate::purge`).
+//! until they are compacted (`crate::erasure::purge`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

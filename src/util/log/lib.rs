@@ -33,6 +33,12 @@ const MOVED: &[(&str, &str)] = &[
     ("tombolo_peers::nodes::peer_monitor", "tombolo_service::edge::peer_monitor"),
     ("tombolo_peers::regions", "tombolo_service::holders"),
     ("tombolo_service::http::serve", "tombolo_service::http"),
+    ("tombolo_storage::damage::findings", "tombolo_storage::findings"),
+    ("tombolo_storage::snapshot::export", "tombolo_storage::snapshot_export"),
+    ("tombolo_storage::snapshot::install", "tombolo_storage::snapshot_install"),
+    ("tombolo_topology", "tombolo_shard"),
+    ("tombolo_upkeep", "tombolo_shard"),
+    ("tombolo_upkeep::purge", "tombolo_shard::policy::erasure"),
 ];
 
 /// The released target of a module. It has a fixed capacity, because constants cannot allocate.

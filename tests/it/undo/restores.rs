@@ -212,7 +212,7 @@ async fn trimming_and_a_repair_each_cause_a_gap_that_restores_and_undos_refuse()
         if cause == "trimming" {
             drop(follower);
             fill(&us, "t").await;
-            world.cluster.nodes[0].running().shards().collect_now().await;
+            world.cluster.nodes[0].running().control().upkeep.cleanup.collect_now().await;
             follower = place.run("backup follow", "--interval 200ms").spawn();
         } else {
             world.cut_off("eu");
@@ -345,7 +345,7 @@ async fn a_job_that_exceeds_the_history_of_watchers_stays_in_the_log_for_a_while
     let select = format!("--since {}", moment().await);
     client.namespace("default").put("key", "bad").await.unwrap();
     let shards = cluster.nodes[0].running().shards();
-    shards.collect_now().await;
+    cluster.nodes[0].running().control().upkeep.cleanup.collect_now().await;
     assert_eq!(place.preview(&select).await["keys"], 1);
     cluster.stop().await;
 }
@@ -359,7 +359,7 @@ async fn a_nearly_full_disk_keeps_the_changes_of_the_catalog_for_the_follower() 
     cluster.nodes[0].stop().await;
     cluster.nodes[0].config.storage.reserve_bytes = u64::MAX;
     cluster.start_region("us").await;
-    cluster.nodes[0].running().shards().collect_now().await;
+    cluster.nodes[0].running().control().upkeep.cleanup.collect_now().await;
 
     let mut follower = place.run("backup follow", "--interval 200ms").spawn();
     place.wait_for(&moment().await).await;

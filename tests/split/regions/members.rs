@@ -318,7 +318,8 @@ mod slow {
         let eu = cluster.start_region("eu").await;
         let shards = cluster.node("eu").running().shards();
         let us = shards.topology().others().into_iter().find(|it| it.name == "us").unwrap().id;
-        wait_until("eu has tried us once", async || shards.catalog_shard().has_contact(us)).await;
+        wait_until("eu has tried us once", async || shards.catalog_shard().trust().has_contact(us))
+            .await;
 
         cluster.start_region("us").await;
         wait_for_membership(&eu, "eu", Membership::Regressed).await;

@@ -93,7 +93,7 @@ async fn missing_late_writes(configure: impl Fn(&mut Config), overwritten: usize
     world.heal();
     world.wait_finished("seats").await;
     wait_until_equal(&world.client("us"), &world.client("eu"), "seats").await;
-    world.cluster.nodes[1].running().shards().collect_now().await;
+    world.cluster.nodes[1].running().control().upkeep.cleanup.collect_now().await;
 
     let (mut service, mut found, mut missing) =
         (ConflictServiceClient::new(world.channel("eu").await), Vec::new(), 0);

@@ -43,10 +43,13 @@ pub(super) async fn review_abandoned(
             continue;
         }
         if shard.store().policy(id).is_none() {
-            shard.record_policy(NamespacePolicy::nowhere(id), false, deadline).await?;
+            shard.policies().record_policy(NamespacePolicy::nowhere(id), false, deadline).await?;
         }
         if let Some(recorded) = shard.store().policy(id).filter(|it| it.stage == Stage::Returning) {
-            shard.take_step(&recorded, Step::Reset(VersionVector::new()), deadline).await?;
+            shard
+                .policies()
+                .take_step(&recorded, Step::Reset(VersionVector::new()), deadline)
+                .await?;
             tombolo_log::warn!(
                 shard = %shard.id(),
                 namespace = %id,

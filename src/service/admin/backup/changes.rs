@@ -141,7 +141,7 @@ async fn await_marks(
     // A region that recovers keeps writes that no other region may have. An undo also waits for a holder that joins,
     // because it accepts writes before this region hears that it is active.
     let (members, topology) = (shard.store().members(), shard.topology());
-    let counted = request.namespace_id.map(|id| shard.counted(NamespaceId(id)));
+    let counted = request.namespace_id.map(|id| shard.holders().counted(NamespaceId(id)));
     for peer in topology.peers().iter() {
         let (region, state) = (peer.id.0.into(), members.get(peer.id).state);
         let is_awaited = match &counted {
@@ -184,8 +184,9 @@ fn select_namespaces(
 ) -> (Vec<Namespace>, Vec<u32>) {
     let (catalog, topology) = (gateway.shards().catalog().current(), gateway.topology());
     let system = Namespace::system().into_iter().filter(|_| shard.id() == topology.catalog_shard());
-    let of_users =
-        catalog.iter().filter(|namespace| !shard.is_sealed() && shard.holds(namespace.id));
+    let of_users = catalog
+        .iter()
+        .filter(|namespace| !shard.is_sealed() && shard.policies().holds(namespace.id));
     let mut readable =
         Vec::from_iter(system.chain(of_users.map(|namespace| Namespace::clone(namespace))));
     readable.retain(|namespace| request.namespace_id.is_none_or(|only| only == namespace.id.0));
@@ -194,7 +195,8 @@ fn select_namespaces(
             .policies
             .of(id)
             .is_some_and(|listed| !listed.policy.version.holds(topology.region));
-        !id.is_system() && (catalog.with_id(id).is_none() || (has_left && !shard.holds(id)))
+        !id.is_system()
+            && (catalog.with_id(id).is_none() || (has_left && !shard.policies().holds(id)))
     };
     (readable, request.cursors.keys().copied().filter(|&id| has_ended(NamespaceId(id))).collect())
 }
@@ -254,7 +256,7 @@ fn read_logs(
                 }),
             };
         // Its data may have been erased during the read. The next call reports that.
-        if !shard.holds(id) {
+        if !shard.policies().holds(id) {
             continue;
         }
         let changes = changes?;

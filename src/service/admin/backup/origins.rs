@@ -183,7 +183,7 @@ impl Question for AwaitOrigins {
         while Instant::now() < deadline.min(progress_at + STALL_MAX) {
             let (catalog, mut missing) = (gateway.shards().catalog().current(), 0_u64);
             awaited.retain(|&(id, origin, seq)| {
-                let is_pulled = catalog.with_id(id).is_some() && shard.holds(id);
+                let is_pulled = catalog.with_id(id).is_some() && shard.policies().holds(id);
                 let lacking =
                     if is_pulled { seq.saturating_sub(shard.frontier(id).get(origin)) } else { 0 };
                 missing = missing.saturating_add(lacking);

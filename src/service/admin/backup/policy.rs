@@ -125,7 +125,7 @@ pub(super) async fn admit(
         }
         // The new region had a namespace with this number before the restore began.
         (Some(recorded), None) if recorded.stage == Stage::Suspended && is_joining => {
-            let disowned = shard.take_step(&recorded, Step::Disown, deadline).await;
+            let disowned = shard.policies().take_step(&recorded, Step::Disown, deadline).await;
             disowned.map(|_| true).map_err(|error| gateway.status(error))
         }
         _ => Err(not_holder(shard, cut, "has not recorded a policy that makes it a holder")),

@@ -187,7 +187,8 @@ impl Question for CheckPin {
             let mut namespaces = BTreeSet::from_iter(
                 catalog.iter().chain(pin.catalog.iter()).map(|namespace| namespace.id),
             );
-            namespaces.retain(|&id| pin.frontiers.contains_key(&id) || pin.shard.holds(id));
+            namespaces
+                .retain(|&id| pin.frontiers.contains_key(&id) || pin.shard.policies().holds(id));
             let is_at = |origin, cut: &OriginCut| {
                 namespaces.iter().all(|&id| {
                     let (wanted, pinned) = (cut.last_write(id), pin.last_write(id, origin));
@@ -232,7 +233,7 @@ impl Question for FindLaterParts {
         let (pin, mut actors) =
             (find_pin(snapshots, self.id, shard)?, decode::<BTreeSet<Actor>>(&self.actors)?);
         let mut frontiers = shard.store().frontiers();
-        frontiers.retain(|&id, _| !id.is_system() && shard.stage_of(id).is_source());
+        frontiers.retain(|&id, _| !id.is_system() && shard.policies().stage_of(id).is_source());
         let find = move || {
             actors.retain(|&actor| {
                 frontiers.iter().any(|(&id, now)| {

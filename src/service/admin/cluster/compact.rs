@@ -67,18 +67,18 @@ fn result_of(node_id: u64, reply: Result<pb::CompactResponse, Absence>) -> pb::N
 }
 
 async fn run_here(gateway: &Gateway, step: CompactStep) -> Result<pb::CompactResponse, Status> {
-    let shards = gateway.shards();
+    let upkeep = &gateway.control().upkeep;
     let mut node = pb::NodeCompaction { node_id: gateway.topology().node.0, ..Default::default() };
     if step == CompactStep::Collect {
-        shards.collect_now().await;
+        upkeep.cleanup.collect_now().await;
         return Ok(pb::CompactResponse { nodes: vec![node] });
     }
     let (latest, deadline) = (&Consistency::Linearizable, Instant::now() + CATCH_UP_TIMEOUT);
     let catch_up = |shard| gateway.prepare_read(shard, NamespaceId::CATALOG, latest, deadline);
     // A node without a majority still frees what it can.
-    let replicas: Vec<_> = shards.local_replicas().collect();
+    let replicas: Vec<_> = gateway.shards().local_replicas().collect();
     join_all(replicas.iter().map(catch_up)).await;
-    match shards.compact().await {
+    match upkeep.compactor.compact().await {
         Ok(compacted) => {
             node.bytes_before = compacted.bytes_before;
             node.bytes_after = compacted.bytes_after;

@@ -56,7 +56,7 @@ fn local_size(gateway: &Gateway, namespace: &Namespace) -> pb::NamespaceSize {
     let holding = gateway
         .shards()
         .local_replicas()
-        .filter(|shard| !not_held && !shard.is_sealed() && shard.holds(namespace.id));
+        .filter(|shard| !not_held && !shard.is_sealed() && shard.policies().holds(namespace.id));
     let shards = holding.filter_map(|shard| {
         let applied_index = shard.store().applied().map_or(0, |applied| applied.index);
         let size = gateway.shards().size_in(&shard, namespace)?;

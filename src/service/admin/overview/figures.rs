@@ -119,7 +119,7 @@ impl Overview {
     ) -> Result<internal::ShardFigures, ShardError> {
         let (store, actor) = (shard.store(), shard.actor());
         let open = self.gateway.shards().open_conflicts(shard);
-        let (ledgers, stuck) = (store.ledger_sizes(), shard.stuck_commits().into_iter());
+        let (ledgers, stuck) = (store.ledger_sizes(), shard.commits().stuck().into_iter());
         let mut figures = internal::ShardFigures {
             shard: u32::from(shard.id().0),
             ledger_entries: shard.own_figures(ledgers).map(|(_, size)| size.entries).sum(),
@@ -147,23 +147,23 @@ impl Overview {
     ) -> Result<Option<internal::NamespaceRisk>, ShardError> {
         let (topology, catalog) = (self.gateway.topology(), self.gateway.shards().catalog());
         let exists = namespace.is_system() || catalog.current().with_id(namespace).is_some();
-        if !exists || !shard.can_be_at_risk(namespace) {
+        if !exists || !shard.risk().can_be_at_risk(namespace) {
             return Ok(None);
         }
         // A fenced holder may return.
         let is_other_holder = |region: &Region| {
             region.id != topology.region
                 && region.member().state != MemberState::Removed
-                && shard.is_holder(namespace, region.id)
+                && shard.holders().include(namespace, region.id)
         };
         let only_holder = !topology.regions().iter().any(is_other_holder);
         let (writes, age) = match only_holder {
             true if namespace.is_system() => return Ok(None),
             true => (shard.frontier(namespace).get(shard.actor()), Duration::ZERO),
-            false => shard.risk_size(namespace).map(|risk| (risk.writes, risk.age))?,
+            false => shard.risk().size(namespace).map(|risk| (risk.writes, risk.age))?,
         };
         Ok((writes > 0).then(|| {
-            let (_, unheard) = shard.replicated_seq(namespace);
+            let (_, unheard) = shard.risk().replicated_seq(namespace);
             internal::NamespaceRisk {
                 namespace: self.gateway.namespace_name(namespace),
                 writes,

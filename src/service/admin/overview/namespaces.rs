@@ -67,7 +67,7 @@ impl Overview {
                 || version.settings.attachments().next().is_some()
                 || version.needs_encryption_in(topology.region)
                 || namespace.rule == Rule::Bounded
-                || !led.iter().all(|it| it.has_carried_out(namespace.id));
+                || !led.iter().all(|it| it.policies().has_carried_out(namespace.id));
             let mut faults = NamespaceFaults {
                 full_quota: quotas.into_iter().find_map(full_quota),
                 lacks_encryption: topology.lacks_encryption_for(namespace.id),
@@ -76,7 +76,7 @@ impl Overview {
                 ..Default::default()
             };
             for shard in &led {
-                shard.with_standing(namespace.id, |standing, _| {
+                shard.holders().with_standing(namespace.id, |standing, _| {
                     add_faults(&mut faults, shard, namespace.rule, standing);
                 });
             }

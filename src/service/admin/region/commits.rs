@@ -190,7 +190,8 @@ impl ListIncomplete {
         let mut namespaces =
             BTreeSet::from_iter(gateway.shards().catalog().current().iter().map(|it| it.id));
         namespaces.retain(|&id| {
-            self.namespace.is_none_or(|it| it == id.0) && shard.stage_of(id) != Stage::Absent
+            self.namespace.is_none_or(|it| it == id.0)
+                && shard.policies().stage_of(id) != Stage::Absent
         });
         let is_candidate = self.candidates(namespaces.clone());
         let mut search = shard.store().search_requests(move |_, result| is_candidate(result));

@@ -81,10 +81,11 @@ impl RegionApi {
         let mut rows = Vec::new();
         for shard in self.led_shards() {
             let mut counts = shard.store().tombstone_counts();
-            counts.retain(|&namespace, _| shard.stage_of(namespace).is_source());
+            counts.retain(|&namespace, _| shard.policies().stage_of(namespace).is_source());
             for (namespace, count) in counts {
                 let replica = shard.clone();
-                let blockers = blocking(move || replica.tombstone_blockers(namespace)).await;
+                let blockers =
+                    blocking(move || replica.holders().tombstone_blockers(namespace)).await;
                 if !shard.has_namespace(namespace) {
                     continue;
                 }
@@ -119,7 +120,7 @@ impl RegionApi {
             let consistency = Consistency::Linearizable;
             self.gateway.prepare_read(shard, namespace.id, &consistency, call.deadline).await?;
             let Summary { frontier, root, is_exact } = shard.store().summary(namespace.id);
-            if !shard.stage_of(namespace.id).is_source() {
+            if !shard.policies().stage_of(namespace.id).is_source() {
                 self.gateway.check_still_held(shard, namespace.id)?;
             }
             Ok(pb::ShardSummary {
@@ -186,7 +187,7 @@ impl RegionApi {
             let until = start + share * count;
             let differences =
                 self.comparer.differences(&shard, peer, namespace, limit, until).await;
-            if !shard.stage_of(namespace.id).is_source()
+            if !shard.policies().stage_of(namespace.id).is_source()
                 && let Err(refusal) = self.gateway.check_still_held(&shard, namespace.id)
             {
                 local.unreachable.push(format!("shard {}: {}", shard.id(), refusal.message()));
@@ -214,8 +215,8 @@ impl RegionApi {
                 let replica = shard.clone();
                 let rule =
                     self.gateway.shards().catalog().current().with_id(namespace).map(|it| it.rule);
-                let risk = blocking(move || replica.at_risk(namespace, rule)).await;
-                if !shard.can_be_at_risk(namespace) {
+                let risk = blocking(move || replica.risk().list(namespace, rule)).await;
+                if !shard.risk().can_be_at_risk(namespace) {
                     continue;
                 }
                 let risk = risk.map_err(|error: ShardError| self.gateway.status(error))?;

@@ -191,7 +191,7 @@ impl Listing {
                 None => self.read_kept(&source, &mut at)?,
                 Some(place) => self.read_place(&source, place, &mut at)?,
             };
-            shard.check_still_held(self.namespace.id)?;
+            shard.policies().check_still_held(self.namespace.id)?;
             steps += 1;
             // The dropped writes of a shard come first on a page.
             self.writes.sort_by_key(|it| it.conflict_id.is_empty());

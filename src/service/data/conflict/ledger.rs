@@ -115,7 +115,7 @@ impl ListLedger {
             true
         })?;
         page.removed_time = removed_time(shard, Some(namespace.id))?.map(HybridTime::to_bits);
-        shard.check_still_held(namespace.id).map(|()| page)
+        shard.policies().check_still_held(namespace.id).map(|()| page)
     }
 
     fn matches(&self, rule: Rule, head: &LedgerHead) -> bool {

@@ -233,7 +233,7 @@ fn read_open_conflicts(
 ) -> Result<Page<OpenConflict, OpenConflict>, ShardError> {
     let after = after.map(|(since, key)| (*since, &key[..]));
     let mut rows = shard.store().open_conflicts(namespace, after, ENTRIES_READ_MAX)?;
-    shard.check_still_held(namespace)?;
+    shard.policies().check_still_held(namespace)?;
     let is_end = rows.len() < ENTRIES_READ_MAX;
     let last = rows.last().filter(|_| !is_end);
     let mut stopped_at = last.map(|last| without_foreign_key(last, key_prefix));

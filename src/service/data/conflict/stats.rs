@@ -101,7 +101,8 @@ impl Question for CountLedger {
 fn count(shard: &Shard, requested: Option<NamespaceId>) -> Result<LedgerCounts, ShardError> {
     let mut tallies = Tallies::default();
     let is_counted = |id: &NamespaceId| requested.map_or(!id.is_system(), |it| it == *id);
-    let namespaces = shard.store().ledger_sizes().into_keys().filter(|&id| shard.holds(id));
+    let namespaces =
+        shard.store().ledger_sizes().into_keys().filter(|&id| shard.policies().holds(id));
     for namespace in namespaces.filter(is_counted) {
         shard.store().each_conflict(namespace, HybridTime::ZERO, None, |position, head| {
             tallies.add(Tally {
@@ -119,7 +120,7 @@ fn count(shard: &Shard, requested: Option<NamespaceId>) -> Result<LedgerCounts, 
         })?;
     }
     let removed_time = removed_time(shard, requested)?.map(HybridTime::to_bits);
-    requested.map_or(Ok(()), |id| shard.check_still_held(id))?;
+    requested.map_or(Ok(()), |id| shard.policies().check_still_held(id))?;
     Ok(LedgerCounts { tallies: tallies.0.into_values().collect(), removed_time, is_stale: false })
 }
 

@@ -57,7 +57,7 @@ impl Values {
             ) = (keys, &consistency)
                 && shard.store().has_parts()
             {
-                let finished = Box::pin(shard.wait_for_writers(
+                let finished = Box::pin(shard.commits().wait_for_writers(
                     (namespace.id, namespace.rule),
                     keys,
                     deadline,

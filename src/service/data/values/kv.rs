@@ -586,7 +586,7 @@ impl Values {
         let has_policy = || shard.policy(namespace.id).is_some();
         let (key, merges) = (prepared.target().2, prepared.write.merges());
         let judged = |coverage, judge: &Shard| {
-            (coverage, judge.may_be_late((namespace.id, key), merges, needed))
+            (coverage, judge.policies().may_be_late((namespace.id, key), merges, needed))
         };
         if span == shard.id() {
             match gateway.await_shard(awaited, count, call).await {
@@ -618,11 +618,26 @@ impl Values {
                 session.observe(namespace.id, self.gateway.topology().shard_of(key), &it.context);
             }),
         }
-        if let Some(reported) = prepared.reported.get() {
-            self.gateway.witness_session(&mut session, Some((namespace.id, reported)));
+        let inherited = inherited_history(prepared, results);
+        if let Some(histories) = inherited.as_ref().or(prepared.reported.get()) {
+            self.gateway.witness_session(&mut session, Some((namespace.id, histories)));
         }
         self.gateway.session_token(session)
     }
+}
+
+/// For a request that is repeated after a split: the history of the ancestor that has executed it, up to its results.
+fn inherited_history(prepared: &PreparedWrite, results: &[WriteResult]) -> Option<Histories> {
+    let PreparedWrite { namespace, shard, span, .. } = prepared;
+    let ancestor = match *span {
+        Span::Within(id) if id != shard.id() => id,
+        Span::Within(_) | Span::Divided => return None,
+    };
+    let mut history = shard.store().with_history(namespace.id, |history| history.cloned());
+    // The later writes of a child are not those of its sibling.
+    history.frontier = VersionVector::new();
+    results.iter().for_each(|result| history.frontier.join(&result.context));
+    Some([(ancestor, history)].into())
 }
 
 /// The keys of a commit's checks and writes, with their contexts.

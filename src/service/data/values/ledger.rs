@@ -135,7 +135,7 @@ impl Values {
                 if shard.check_unsealed(number).is_err() {
                     continue;
                 }
-                shard.check_still_held(number)?;
+                shard.policies().check_still_held(number)?;
                 if let Some(entry) = entry {
                     return Ok(Some((shard, entry)));
                 }

@@ -116,8 +116,10 @@ impl LockCommit<'_> {
             let read =
                 self.gateway().prepare_read(shard, namespace.id, &latest, call.deadline).await?;
             let key = std::slice::from_ref(lock.key);
-            let finished =
-                shard.wait_for_writers((namespace.id, namespace.rule), key, call.deadline).await;
+            let finished = shard
+                .commits()
+                .wait_for_writers((namespace.id, namespace.rule), key, call.deadline)
+                .await;
             finished
                 .and_then(|()| shard.check_active())
                 .map_err(|error| self.gateway().status(error))?;
@@ -209,7 +211,8 @@ impl LockCommit<'_> {
             return Ok(Majority::default());
         }
         let needed = || {
-            let needed = shard.with_standing(namespace.id, |standing, _| majority(standing));
+            let needed =
+                shard.holders().with_standing(namespace.id, |standing, _| majority(standing));
             needed.unwrap_or_else(|| Some(Majority::default())).ok_or_else(|| self.no_majority())
         };
         // In a new epoch, its tombstone would win against a later holder that has not arrived yet.
@@ -345,7 +348,7 @@ impl LockCommit<'_> {
     }
 
     fn epoch(&self) -> Epoch {
-        self.shard.stamp(self.namespace.id).epoch
+        self.shard.policies().stamp(self.namespace.id).epoch
     }
 
     /// Makes the client repeat the commit if the homes have changed.
@@ -364,7 +367,7 @@ impl LockCommit<'_> {
     }
 
     fn refused(&self, refusal: Refusal) -> Status {
-        self.gateway().status(self.shard.refused(self.namespace.id, refusal))
+        self.gateway().status(self.shard.policies().refused(self.namespace.id, refusal))
     }
 
     fn gateway(&self) -> &Gateway {

@@ -64,7 +64,11 @@ impl Values {
     async fn lacks_effect(&self, shard: &Shard, write: &Write, deadline: Instant) -> bool {
         let keys = Vec::from_iter(write.written_keys().take(1).cloned());
         shard.prepare_read(write.namespace, &Consistency::Linearizable, deadline).await.is_ok()
-            && shard.wait_for_writers((write.namespace, write.rule), &keys, deadline).await.is_ok()
+            && shard
+                .commits()
+                .wait_for_writers((write.namespace, write.rule), &keys, deadline)
+                .await
+                .is_ok()
             && matches!(self.may_refuse(shard, write, deadline).await, Ok(true))
     }
 }

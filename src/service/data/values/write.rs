@@ -162,6 +162,7 @@ impl Values {
     ) -> Result<(), Status> {
         self.gateway.routing.require_leader(shard)?;
         let lag = shard
+            .risk()
             .lag_beyond(namespace.id, max_lag, deadline)
             .await
             .map_err(|error| self.gateway.status(error))?;
@@ -192,11 +193,12 @@ impl Values {
         let Some(policy) = policy else { return Ok(None) };
         let namespace = policy.version().namespace;
         let policy = match policy.stage {
-            Stage::Suspended => shard.settled_policy(namespace, deadline).await,
+            Stage::Suspended => shard.policies().settled_policy(namespace, deadline).await,
             _ => Some(policy),
         };
         let verdict = policy.as_ref().map_or(Ok(()), |it| it.check_read());
-        verdict.map_err(|refusal| self.gateway.status(shard.refused(namespace, refusal)))?;
+        verdict
+            .map_err(|refusal| self.gateway.status(shard.policies().refused(namespace, refusal)))?;
         Ok(policy)
     }
 
@@ -225,9 +227,9 @@ impl Values {
             }
         }
         // The home may have moved during the checks and that wait.
-        let policy = shard.settled_policy(write.namespace, deadline).await;
+        let policy = shard.policies().settled_policy(write.namespace, deadline).await;
         let verdict = policy.map_or(Ok(()), |it| it.check_commit(write));
-        verdict.map_err(|refusal| to_status(shard.refused(write.namespace, refusal)))?;
+        verdict.map_err(|refusal| to_status(shard.policies().refused(write.namespace, refusal)))?;
         Ok(true)
     }
 }

@@ -116,7 +116,7 @@ impl Control {
     pub(super) fn unless_incomplete(&self, refusal: Status) -> Status {
         let shard = self.shards.catalog_shard();
         let complete = shard.check_not_rebuilding().and_then(|()| shard.check_seeded());
-        match complete.and_then(|()| shard.check_not_regressed()) {
+        match complete.and_then(|()| shard.trust().check_not_regressed()) {
             Ok(()) if self.shards.has_caught_up() => refusal,
             Ok(()) => {
                 let text = "this node has just started, and may not know all users and tokens yet";

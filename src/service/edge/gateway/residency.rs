@@ -49,7 +49,7 @@ impl Question for RequireHeld {
         deadline: Instant,
     ) -> Result<(), Status> {
         let namespace = NamespaceId(self.namespace);
-        if self.may_be_leaving && shard.stage_of(namespace).is_source() {
+        if self.may_be_leaving && shard.policies().stage_of(namespace).is_source() {
             return Ok(());
         }
         gateway.require_held(shard, namespace, deadline).await
@@ -71,18 +71,19 @@ impl Gateway {
         }
         // On the heap, so that the futures of other requests stay small.
         Box::pin(async {
-            let checked = tokio::time::timeout_at(deadline, shard.wait_for_start_check()).await;
+            let checked =
+                tokio::time::timeout_at(deadline, shard.trust().wait_for_start_check()).await;
             checked.map_err(|_| self.status(ShardError::DeadlineExceeded { shard: shard.id() }))?;
-            shard.check_not_regressed().map_err(|error| self.status(error))?;
-            shard.settled_policy(namespace, halfway_to(deadline)).await;
-            if !shard.holds(namespace) {
+            shard.trust().check_not_regressed().map_err(|error| self.status(error))?;
+            shard.policies().settled_policy(namespace, halfway_to(deadline)).await;
+            if !shard.policies().holds(namespace) {
                 self.catch_up_briefly(shard, namespace, deadline).await;
             }
             // Its children may have taken further steps.
             if self.topology().splits.is_retired(shard.id()) {
                 return Err(self.routing.split_status(shard.id()));
             }
-            shard.check_held(namespace).map_err(|error| self.status(error))
+            shard.policies().check_held(namespace).map_err(|error| self.status(error))
         })
         .await
     }
@@ -171,7 +172,7 @@ impl Gateway {
 
     /// Fails if this replica has closed, split or stopped holding a namespace, so that a read may be incomplete.
     pub fn check_still_held(&self, shard: &Shard, namespace: NamespaceId) -> Result<(), Status> {
-        let held = shard.check_still_held(namespace);
+        let held = shard.policies().check_still_held(namespace);
         if !namespace.is_system() {
             self.routing.check_user_data(shard)?;
         }
@@ -190,7 +191,7 @@ impl Gateway {
     /// The other holders of a namespace that are neither fenced nor removed.
     pub fn other_holders(&self, shard: &Shard, namespace: NamespaceId) -> Vec<RegionId> {
         let peers = self.topology().peers().into_iter().map(|peer| peer.id);
-        peers.filter(|&peer| shard.is_holder(namespace, peer)).collect()
+        peers.filter(|&peer| shard.holders().include(namespace, peer)).collect()
     }
 
     /// Like [`Self::check_regions`], but counts only the holders of a namespace.
@@ -221,7 +222,9 @@ impl Gateway {
 }
 
 fn serves_at_once(shard: &Shard, namespace: NamespaceId) -> bool {
-    shard.policy(namespace).is_none_or(|it| it.stage == Stage::Holding && shard.is_trusted())
+    shard
+        .policy(namespace)
+        .is_none_or(|it| it.stage == Stage::Holding && shard.trust().is_trusted())
 }
 
 /// The end of a wait that leaves the request time for its work.

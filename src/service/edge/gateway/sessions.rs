@@ -167,7 +167,7 @@ impl Question for SurvivingWrites {
         required.retain(|id, _| !id.is_system() || shard.id() == shard.topology().catalog_shard());
         let mut parts = Vec::new();
         for (namespace, (seen, witnesses)) in required {
-            if !shard.holds(namespace) {
+            if !shard.policies().holds(namespace) {
                 continue;
             }
             let mut surviving = shard.restore().surviving_part(namespace, &seen);
@@ -175,7 +175,7 @@ impl Question for SurvivingWrites {
                 surviving = Some(without(surviving.as_ref().unwrap_or(&seen), lost));
             }
             // The namespace may be erased meanwhile.
-            if let Some(surviving) = surviving.filter(|_| shard.holds(namespace)) {
+            if let Some(surviving) = surviving.filter(|_| shard.policies().holds(namespace)) {
                 parts.push(Seen::new(namespace, shard.id(), &surviving));
             }
         }

@@ -324,7 +324,7 @@ impl PeerMonitor {
         let mut client = NodeServiceClient::new(self.gateway.routing.channels().get(&node.raft)?);
         let identity = Some(self.gateway.routing.identity_to(node.id));
         let control = self.gateway.control();
-        let purges = &control.policies.purges;
+        let purges = &control.upkeep.purges;
         let request = internal::ProbeRequest {
             erased_namespaces: purges.to_ask(node.id).iter().map(|it| it.0).collect(),
             erasing_namespaces: purges.keys_to_ask(node.id).iter().map(|it| it.0).collect(),

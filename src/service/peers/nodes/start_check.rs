@@ -129,7 +129,7 @@ async fn check_replica(gateway: &Gateway, region: &RegionCheck, shard: Shard) {
             let _ = (shards.reload_catalog(), shards.reload_access_policy());
         }
         set(StartCheck::Compared);
-        while shard.lacks_policies() {
+        while shard.trust().lacks_policies() {
             shard.group().expect_entries();
             sleep(POLL_INTERVAL).await;
         }
@@ -149,7 +149,7 @@ async fn is_compared(gateway: &Gateway, shard: &Shard) -> bool {
     match shard.leader() {
         // A replica that is being rebuilt serves nothing.
         _ if shard.check_not_rebuilding().is_err() => true,
-        _ if shard.is_leader() => catch_up().await.is_ok() && shard.has_heard_peers(),
+        _ if shard.is_leader() => catch_up().await.is_ok() && shard.trust().has_heard_peers(),
         Some(leader) => {
             gateway.read_index_from(leader, shard, metadata, deadline).await.is_ok()
                 && catch_up().await.is_ok()
@@ -190,7 +190,7 @@ impl Question for ComparedMember {
 
 /// The leader's part. Does nothing for other calls of `ReadIndex`.
 pub(crate) fn check_heard_if_asked(metadata: &MetadataMap, shard: &Shard) -> Result<(), Status> {
-    if metadata.contains_key(HEARD_PEERS) && !shard.has_heard_peers() {
+    if metadata.contains_key(HEARD_PEERS) && !shard.trust().has_heard_peers() {
         return Err(not_heard(shard));
     }
     Ok(())

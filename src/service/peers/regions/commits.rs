@@ -27,7 +27,8 @@ use tombolo_edge::{
     reason::Reason,
 };
 use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
-use tombolo_shard::{AppliedPart, Confirmer, Consistency, Shard};
+use tombolo_shard::{AppliedPart, Consistency, Shard};
+use tombolo_upkeep::Confirmer;
 use tonic::{Request, Status};
 
 use super::{RegionCalls, splits::same_shard};
@@ -207,14 +208,14 @@ pub async fn serve(
     let (deadline, message) = (gateway.call_options(&request).deadline, request.into_inner());
     let (shard, namespace) = (&same_shard(gateway, message.shard)?, NamespaceId(message.namespace));
     gateway.routing.require_leader(shard)?;
-    shard.require_trusted(deadline).await.map_err(|error| gateway.status(error))?;
+    shard.trust().require_trusted(deadline).await.map_err(|error| gateway.status(error))?;
     read_latest(gateway, shard, deadline).await?;
     // In this order, so that a part which finishes meanwhile is in one of them.
     let (prepared, frontier) = (prepared_in(shard), shard.frontier(namespace));
     let origin = Actor { incarnation: message.incarnation, ..shard.actor() };
     if !is_unbroken_origin(shard, origin)
-        || !shard.holds(namespace)
-        || !shard.is_holder(namespace, caller.region)
+        || !shard.policies().holds(namespace)
+        || !shard.holders().include(namespace, caller.region)
     {
         let text =
             "one of the two regions does not hold the namespace, or this one has lost writes";
@@ -312,7 +313,8 @@ impl Question for ConfirmParts {
             unconfirmed.extend(result.is_some_and(is_due).then_some(id));
         }
         for ids in unconfirmed.chunks(STEPS_MAX) {
-            let steps = ids.iter().map(|&id| shard.step(Step::Confirm(id), false, deadline));
+            let steps =
+                ids.iter().map(|&id| shard.commits().step(Step::Confirm(id), false, deadline));
             let steps = Vec::from_iter(steps);
             try_join_all(steps).await.map_err(|error| gateway.status(error))?;
         }

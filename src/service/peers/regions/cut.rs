@@ -66,8 +66,8 @@ fn hold_of(hold_ms: u64) -> Duration {
 pub async fn drain_parts(shard: &Shard, hold_ms: u64, deadline: Instant) {
     if hold_ms > 0 {
         let hold = hold_of(hold_ms);
-        shard.hold_prepares(hold);
-        let _ = shard.wait_without_parts(deadline.min(Instant::now() + hold / 2)).await;
+        shard.commits().hold_prepares(hold);
+        let _ = shard.commits().wait_without_parts(deadline.min(Instant::now() + hold / 2)).await;
     }
 }
 
@@ -80,7 +80,7 @@ pub async fn serve(
     let (deadline, message) = (gateway.call_options(&request).deadline, request.into_inner());
     let shard = &same_shard(gateway, message.shard)?;
     gateway.routing.require_leader(shard)?;
-    shard.require_trusted(deadline).await.map_err(|error| gateway.status(error))?;
+    shard.trust().require_trusted(deadline).await.map_err(|error| gateway.status(error))?;
     let member = shard.own_member();
     if member.state != MemberState::Active || member.incarnation != message.incarnation {
         return Err(Reason::NotHolder.status("this region is not active in that incarnation", &[]));
@@ -95,11 +95,11 @@ pub async fn serve(
     if had_parts || shard.store().commit_marks().steps != steps {
         return Ok(internal::ReadCutResponse { cut: None });
     }
-    writes.retain(|&id, _| !id.is_system() && shard.counted(id).contains(&caller.region));
+    writes.retain(|&id, _| !id.is_system() && shard.holders().counted(id).contains(&caller.region));
     // A shard that has never had a part has no write that the caller must wait for.
     if steps == 0 {
         writes.clear();
     }
-    writes.keys().for_each(|&id| shard.send_at_once(id));
+    writes.keys().for_each(|&id| shard.policies().send_at_once(id));
     Ok(internal::ReadCutResponse { cut: Some(encode(&OriginCut { steps, writes })) })
 }

@@ -108,8 +108,8 @@ impl Question for HandOverShard {
             peers.retain(|peer| peer.member().state != MemberState::Removed);
             for id in replica.store().frontiers().into_keys() {
                 // The operator has abandoned a namespace that no other region holds.
-                let is_shared = peers.iter().any(|peer| replica.is_holder(id, peer.id));
-                if !is_shared || !replica.can_be_at_risk(id) {
+                let is_shared = peers.iter().any(|peer| replica.holders().include(id, peer.id));
+                if !is_shared || !replica.risk().can_be_at_risk(id) {
                     continue;
                 }
                 let rule = catalog.with_id(id).map(|namespace| namespace.rule);
@@ -117,9 +117,9 @@ impl Question for HandOverShard {
                 if rule.is_none() && !id.is_system() {
                     continue;
                 }
-                let count = replica.at_risk(id, rule)?.count + replica.inherited_risk(id);
+                let count = replica.risk().list(id, rule)?.count + replica.risk().inherited(id);
                 if count > 0 {
-                    replica.send_at_once(id);
+                    replica.policies().send_at_once(id);
                 }
                 match id {
                     NamespaceId::CATALOG => answer.catalog_writes += count,

@@ -118,7 +118,7 @@ impl RegionCalls {
         loop {
             require_unsealed(&self.gateway, &shard)?;
             self.gateway.routing.require_leader(&shard)?;
-            if shard.stamp(namespace).covers(stamp) {
+            if shard.policies().stamp(namespace).covers(stamp) {
                 break;
             }
             if !attempts.next().await {
@@ -148,7 +148,7 @@ impl RegionCalls {
     }
 
     fn moving(&self, shard: &Shard, namespace: NamespaceId) -> Status {
-        self.gateway.status(shard.refused(namespace, Refusal::HomeMoving))
+        self.gateway.status(shard.policies().refused(namespace, Refusal::HomeMoving))
     }
 
     /// The error for a client whose request the home has refused, or has not received. A refusal of the
@@ -171,13 +171,14 @@ impl RegionCalls {
             ) => (Reason::RegionUnreachable, "does not serve it"),
             // Only in the same epoch: the end of an earlier lease does not mean isolation.
             Some(Reason::RegionUnreachable)
-                if shard.is_leader() && shard.stamp(namespace).epoch == recorded.epoch() =>
+                if shard.is_leader()
+                    && shard.policies().stamp(namespace).epoch == recorded.epoch() =>
             {
                 let confirmed =
                     shard.leases().check_confirmed(recorded, halfway_to(deadline)).await;
-                return confirmed
-                    .err()
-                    .map_or(status, |it| self.gateway.status(shard.refused(namespace, it)));
+                return confirmed.err().map_or(status, |it| {
+                    self.gateway.status(shard.policies().refused(namespace, it))
+                });
             }
             Some(_) | None => return status,
         };

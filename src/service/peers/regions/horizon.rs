@@ -69,7 +69,7 @@ impl RegionCalls {
             });
             pb::OriginMark { region: region.0.into(), ..mark }
         };
-        let counted = only.map(|id| shard.counted(id));
+        let counted = only.map(|id| shard.holders().counted(id));
         let origins = peers
             .iter()
             .filter(|peer| counted.as_ref().is_none_or(|counted| counted.contains(peer)));
@@ -110,7 +110,7 @@ async fn mark(
     let (parts, applied) = (shard.store().parts(), shard.store().frontiers());
     let is_wanted = |id: NamespaceId| {
         only.is_none_or(|only| only == id)
-            && shard.is_holder(id, reader)
+            && shard.holders().include(id, reader)
             && (id.is_system() || !catalog_only)
     };
     let prepared = parts
@@ -148,7 +148,7 @@ pub async fn serve(
         return regions.ask_for_mark(origin, shard, &message, deadline).await;
     }
     gateway.routing.require_leader(shard)?;
-    shard.require_trusted(deadline).await.map_err(|error| gateway.status(error))?;
+    shard.trust().require_trusted(deadline).await.map_err(|error| gateway.status(error))?;
     if shard.own_member().state != MemberState::Active
         || shard.actor() != (Actor { region: origin, incarnation: message.incarnation })
     {

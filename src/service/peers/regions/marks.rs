@@ -91,7 +91,7 @@ async fn copy_from(
     for (namespace, own) in shard.store().ledger_sizes() {
         if let Some(&digest) = theirs.get(&namespace.0)
             && digest != own.marks_digest
-            && shard.holds(namespace)
+            && shard.policies().holds(namespace)
         {
             let (digests, last) = ((own.marks_digest, digest), earlier.remove(&namespace));
             let outcome = copy(regions, shard, (namespace, peer), digests, last).await?;
@@ -165,7 +165,7 @@ pub async fn serve(
 ) -> Result<internal::ListMarksResponse, Status> {
     let shard = &same_shard(gateway, request.shard)?;
     gateway.routing.require_leader(shard)?;
-    let is_shared = |id| shard.holds(id) && shard.is_holder(id, caller.region);
+    let is_shared = |id| shard.policies().holds(id) && shard.holders().include(id, caller.region);
     let Some(namespace) = request.namespace.map(NamespaceId) else {
         let mut sizes = shard.store().ledger_sizes();
         sizes.retain(|&id, size| size.marks_digest != 0 && is_shared(id));

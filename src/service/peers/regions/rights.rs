@@ -76,11 +76,11 @@ pub async fn serve(
         let text = format!("no namespace with the rule `bounded` has the number {id}");
         return Err(Reason::NamespaceNotFound.status(text, &[]));
     };
-    shard.check_held(id).map_err(failed)?;
-    if shard.stamp(id).version < version {
+    shard.policies().check_held(id).map_err(failed)?;
+    if shard.policies().stamp(id).version < version {
         return Ok(internal::RequestRightsResponse { given: false });
     }
-    if !shard.is_holder(id, caller.region) {
+    if !shard.holders().include(id, caller.region) {
         let text = "the calling region does not hold the namespace";
         return Err(Reason::NotHolder.status(text, &[]));
     }
@@ -99,7 +99,7 @@ pub async fn serve(
         given = matches!(reply.outcome, WriteOutcome::Written(_));
     }
     // Without a gift, the caller lacks the writes that have used the rights.
-    shard.send_at_once_to(id, caller.region, deadline);
+    shard.policies().send_at_once_to(id, caller.region, deadline);
     Ok(internal::RequestRightsResponse { given })
 }
 
@@ -201,7 +201,7 @@ impl Search<'_> {
         let counter = shard.counter(namespace, key).await?;
         let policy = shard.policy(namespace).and_then(|it| Some((it.account()?, it)));
         let Some((own, recorded)) = policy else {
-            return Err(shard.refused(namespace, Refusal::NotHolder));
+            return Err(shard.policies().refused(namespace, Refusal::NotHolder));
         };
         let richest = counter.richest(&recorded, &shard.store().members());
         let (mine, mut holders): (Vec<_>, Vec<_>) = richest.into_iter().partition(|it| it.0 == own);

@@ -99,7 +99,7 @@ pub async fn serve(
         (&gateway.routing.replica_of_key(NEXT_ID_KEY)?, NamespaceId(request.get_ref().namespace));
     gateway.routing.require_leader(shard)?;
     if gateway.shards().catalog().current().with_id(id).is_none()
-        || !shard.is_holder(id, caller.region)
+        || !shard.holders().include(id, caller.region)
     {
         return Err(Reason::NotHolder.status("the calling region does not hold the namespace", &[]));
     }

@@ -7,14 +7,15 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use tombolo_core::{
-    NamespaceId,
-    catalog::{Deletion, Namespace, PolicyEntry as _, Region, RegionBackups},
+    HybridTime, NamespaceId,
+    catalog::{Deletion, NEXT_ID_KEY, Namespace, PolicyEntry as _, Region, RegionBackups, Tenure},
     erasure::KeyErasure,
     policy::{Failover, Progress, Version},
 };
+use tombolo_topology::{Scope, publish};
 
-use super::{Namespaces, collisions, only, publish, read_catalog};
-use crate::{catalog::policies::Scope, error::ShardError, shards::Shards};
+use super::{Namespaces, collisions, only, read_catalog};
+use crate::{catalog::policies, error::ShardError, shard::Shard, shards::Shards};
 
 impl Shards {
     /// Reads what depends on the `changed` keys, or everything, and publishes it.
@@ -24,7 +25,7 @@ impl Shards {
         let backups =
             read_catalog(shard, RegionBackups::catalog_keys(), now, RegionBackups::from_bytes)?;
         self.topology().regions.update(regions.iter().cloned());
-        self.topology().regions.homes.reload(shard)?;
+        read_homes(shard)?;
         publish(&self.catalog().backups, Arc::new(backups));
         if let Some(keys) = changed
             && self.read_some_namespaces(&keys)?
@@ -33,7 +34,7 @@ impl Shards {
         }
         let mut namespaces =
             read_catalog(shard, Namespace::catalog_keys(), now, Namespace::from_bytes)?;
-        self.topology().policies.reload(shard, None, &mut namespaces)?;
+        policies::reload(shard, None, &mut namespaces)?;
         let collisions = collisions::find(shard, &namespaces, &regions)?;
         let next = Namespaces { collisions, ..Namespaces::new(namespaces) };
         if next != *self.catalog().current() {
@@ -66,7 +67,7 @@ impl Shards {
             return Ok(false);
         }
         ids.extend(namespaces.iter().map(|it| it.id));
-        self.topology().policies.reload(shard, Some(&ids), &mut namespaces)?;
+        policies::reload(shard, Some(&ids), &mut namespaces)?;
         if !collisions::find(shard, &namespaces, &[])?.is_empty() {
             return Ok(false);
         }
@@ -83,6 +84,15 @@ impl Shards {
             self.topology().policies.note_changed(changed);
         });
     }
+}
+
+fn read_homes(shard: &Shard) -> Result<(), ShardError> {
+    let counter = shard.store().record(NamespaceId::CATALOG, &Bytes::from(NEXT_ID_KEY))?;
+    let assigner = counter.and_then(|it| Some(it.live_at(HybridTime::ZERO).next()?.0.dot.actor));
+    let decode = |bytes| Tenure::from_entry(&shard.topology().key, bytes);
+    let tenures = read_catalog(shard, Tenure::catalog_keys(), HybridTime::ZERO, decode)?;
+    shard.topology().regions.homes.update(tenures, assigner);
+    Ok(())
 }
 
 /// The namespace in the key of a version, a failover, a region's progress, a deletion or an erasure.

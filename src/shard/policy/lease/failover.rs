@@ -33,7 +33,7 @@ impl Leases<'_> {
     ) -> BTreeSet<RegionId> {
         let asked_at = Instant::now();
         let until = asked_at + WAIT_MAX.min(deadline.saturating_duration_since(asked_at) / 2);
-        let quorum = Quorum::majority(self.shard.holders(namespace));
+        let quorum = Quorum::majority(self.shard.holders().others(namespace));
         let mut answered = self.state.answered.subscribe();
         loop {
             let recorded = self.shard.store().policy(namespace);
@@ -56,7 +56,8 @@ impl Leases<'_> {
         {
             return false;
         }
-        let (others, limit) = (self.shard.holders(version.namespace), isolation_after(recorded));
+        let (others, limit) =
+            (self.shard.holders().others(version.namespace), isolation_after(recorded));
         let is_turn = self.with_lease(recorded, |lease| {
             let silence = lease.home_heard_at.elapsed();
             lease.answers.is_turn_of((own, silence), &others, limit, Instant::now())

@@ -77,7 +77,7 @@ async fn the_region_keeps_its_log_for_a_follower_that_is_away_until_it_is_forgot
     client.namespace("default").put("key", "good").await.unwrap();
     let time = moment().await;
     client.namespace("default").put("key", "bad").await.unwrap();
-    cluster.nodes[0].running().shards().collect_now().await;
+    cluster.nodes[0].running().control().upkeep.cleanup.collect_now().await;
 
     let follower = place.run("backup follow", "--interval 200ms").spawn();
     place.wait_for(&time).await;
@@ -86,7 +86,7 @@ async fn the_region_keeps_its_log_for_a_follower_that_is_away_until_it_is_forgot
     drop(follower);
     cluster.command("us", "backup follow --forget").await.succeeds();
     client.namespace("default").put("key", "unread").await.unwrap();
-    cluster.nodes[0].running().shards().collect_now().await;
+    cluster.nodes[0].running().control().upkeep.cleanup.collect_now().await;
     let follower = place.run("backup follow", "--interval 200ms").spawn();
     follower.wait_for_output("has a gap after").await;
     cluster.stop().await;

@@ -115,7 +115,7 @@ impl LocalPins {
     pub(super) fn check(&self) -> Result<(), ShardError> {
         self.pins.values().try_for_each(|ShardPin { shard, .. }| {
             shard.check_unsealed(self.namespace)?;
-            shard.check_open().and(shard.check_still_held(self.namespace))
+            shard.check_open().and(shard.policies().check_still_held(self.namespace))
         })
     }
 
@@ -126,7 +126,7 @@ impl LocalPins {
             let closed = ShardError::NotLeader { shard: shard.id(), leader: None };
             waits.push(shard.closed().map(|()| closed).boxed());
             waits.push(shard.sealed().map(|_| ShardError::Split { shard: shard.id() }).boxed());
-            waits.push(shard.wait_not_held(self.namespace).boxed());
+            waits.push(shard.policies().wait_not_held(self.namespace).boxed());
         }
         future::select_all(waits).await.0
     }

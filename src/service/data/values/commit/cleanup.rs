@@ -148,7 +148,7 @@ async fn forget_in(
         }
         if !finished.is_empty() {
             let forgotten =
-                shard.step(Step::Forget(finished), false, Instant::now() + TIMEOUT).await;
+                shard.commits().step(Step::Forget(finished), false, Instant::now() + TIMEOUT).await;
             forgotten.map_err(|error| gateway.status(error))?;
         }
         match verdicts.get(VERDICTS_PER_STEP - 1) {

@@ -106,7 +106,12 @@ impl Question for TakeStep {
                 return Ok(locked(Some(seen.clone())));
             }
             // First, because the holder of a lock may change the document that a schema is checked against.
-            if !shard.wait_for_turn(&step, &mut turn, deadline).await.map_err(to_status)? {
+            if !shard
+                .commits()
+                .wait_for_turn(&step, &mut turn, deadline)
+                .await
+                .map_err(to_status)?
+            {
                 return Ok(locked(None));
             }
             if let Step::Prepare { part, .. } | Step::Decide { part, .. } = &mut step {
@@ -124,7 +129,7 @@ impl Question for TakeStep {
         }
         let preparing =
             if let Step::Prepare { attempt, .. } = &step { Some(*attempt) } else { None };
-        let taken = shard.step_in_turn(step, turn, deadline).boxed().await;
+        let taken = shard.commits().step_in_turn(step, turn, deadline).boxed().await;
         let (mut outcome, revision) = taken.map_err(to_status)?;
         let mut needed = None;
         if let Some(Vote::Refused(Rejection::ContextAhead { needed: events, .. })) = &outcome.vote {
@@ -252,7 +257,7 @@ impl Question for ReadChecked {
     }
 }
 
-/// See [`Shard::may_be_late`].
+/// See [`tombolo_shard::ShardPolicies::may_be_late`].
 #[derive(Clone, prost::Message)]
 pub struct MayBeLate {
     #[prost(uint32, tag = "1")]
@@ -274,7 +279,7 @@ impl Question for MayBeLate {
 
     async fn answer(&self, _: &Values, shard: &Shard, _: Instant) -> Result<bool, Status> {
         let target = (NamespaceId(self.namespace), &self.key[..]);
-        Ok(shard.may_be_late(target, self.merges, &decode(&self.events)?))
+        Ok(shard.policies().may_be_late(target, self.merges, &decode(&self.events)?))
     }
 }
 

@@ -44,7 +44,7 @@ async fn read_counted(
         Ok((memory.collect(documents)?, snapshot.frontier().clone()))
     });
     let read = read.await?;
-    shard.check_still_held(namespace).map(|()| read)
+    shard.policies().check_still_held(namespace).map(|()| read)
 }
 
 /// Also returns the size of the records.

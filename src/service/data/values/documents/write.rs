@@ -120,7 +120,8 @@ async fn checked(
     let read = shard.prepare_read(write.namespace, &Consistency::Linearizable, deadline);
     read.await.map_err(|error| values.gateway.status(error))?;
     let keys = Vec::from_iter(write.written_keys().cloned());
-    let finished = shard.wait_for_writers((write.namespace, write.rule), &keys, deadline).await;
+    let finished =
+        shard.commits().wait_for_writers((write.namespace, write.rule), &keys, deadline).await;
     finished.map_err(|error| values.gateway.status(error))?;
     match check(values, shard, current().as_ref(), write, deadline).await {
         Err(_) if !values.may_refuse(shard, write, deadline).await? => Ok(write.clone()),

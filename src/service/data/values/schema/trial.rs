@@ -113,7 +113,7 @@ impl Question for TrySchema {
             let until = halfway_to(deadline).min(start + Duration::from_micros(micros_max.into()));
             let mut counter = Counter { schema, until, values_max, tried: 0, failed: 0 };
             let is_complete = counter.count_shard(&shard, &namespace)?;
-            shard.check_still_held(namespace.id)?;
+            shard.policies().check_still_held(namespace.id)?;
             let Counter { tried, failed, .. } = counter;
             Ok(Tried { tried, failed, is_complete, micros: micros(start.elapsed()) })
         };

@@ -62,7 +62,7 @@ pub async fn serve_frontier(
     let Accepted { shard, namespace, epoch } =
         regions.accept_call(caller.region, request.into_inner().call, deadline).await?;
     let frontier = regions.own_frontier(&shard, namespace, epoch, deadline).await?;
-    shard.send_at_once_to(namespace, caller.region, deadline);
+    shard.policies().send_at_once_to(namespace, caller.region, deadline);
     Ok(internal::ReadFrontierResponse { frontier: frontier.to_bytes() })
 }
 
@@ -129,7 +129,9 @@ impl RegionCalls {
         }
         let is_excluded = topology.region(home).is_none_or(|it| it.member().state.is_excluded());
         if is_excluded || !recorded.version().holds(home) {
-            return Err(self.gateway.status(shard.refused(namespace, Refusal::NotHome(home))));
+            return Err(self
+                .gateway
+                .status(shard.policies().refused(namespace, Refusal::NotHome(home))));
         }
         let request = internal::ReadFrontierRequest { call: Some(encode_call(shard, recorded)) };
         let send = |channel, request| async move {
@@ -181,7 +183,7 @@ impl RegionCalls {
             self.confirm_on_leader(shard, &recorded, deadline).await?;
         }
         self.gateway.prepare_read(shard, namespace, &Consistency::Linearizable, deadline).await?;
-        let finished = shard.wait_for_present_parts(namespace, deadline).await;
+        let finished = shard.commits().wait_for_present_parts(namespace, deadline).await;
         finished.map_err(|error| self.gateway.status(error))?;
         // Before the checks, which prove that it was not erased.
         let frontier = shard.frontier(namespace);
@@ -212,8 +214,9 @@ impl RegionCalls {
             require_unsealed(&self.gateway, shard)?;
             if shard.is_leader() {
                 let confirmed = shard.leases().check_confirmed(recorded, deadline).await;
-                return confirmed
-                    .map_err(|refusal| self.gateway.status(shard.refused(namespace, refusal)));
+                return confirmed.map_err(|refusal| {
+                    self.gateway.status(shard.policies().refused(namespace, refusal))
+                });
             }
             if let Some(leader) = shard.leader() {
                 match self.gateway.read_index_from(leader, shard, metadata.clone(), deadline).await
@@ -241,7 +244,7 @@ pub(crate) async fn confirm_if_asked(
     let recorded = shard.store().policy(namespace).filter(|_| shard.is_leader());
     let recorded = recorded.ok_or_else(|| gateway.routing.no_leader(shard))?;
     let confirmed = Box::pin(shard.leases().check_confirmed(&recorded, halfway_to(deadline))).await;
-    confirmed.map_err(|refusal| gateway.status(shard.refused(namespace, refusal)))
+    confirmed.map_err(|refusal| gateway.status(shard.policies().refused(namespace, refusal)))
 }
 
 #[cfg(test)]
