@@ -4,6 +4,7 @@ pub(crate) mod activity;
 mod debug;
 mod history;
 pub(crate) mod http;
+mod metrics;
 mod monitoring;
 mod overview;
 mod tasks;

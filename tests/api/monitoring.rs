@@ -1,6 +1,6 @@
 //! Metrics follow what happens in a cluster, and sums over a region's nodes count it once.
 //!
-//! Not here: their documentation, dashboards and alerts (`tests/it/metrics.rs`).
+//! Not here: their documentation, dashboards and alerts (`tests/api/metrics.rs`).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

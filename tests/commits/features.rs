@@ -12,7 +12,7 @@ use tombolo_testing::{
 };
 
 use super::{count_parts, text, two_keys};
-use crate::it::access::{connect, protect};
+use crate::security::access::{connect, protect};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_checks_of_all_shards_return_their_values_and_a_repeat_fails_too() {

@@ -4,6 +4,9 @@ mod features;
 mod load;
 mod repeats;
 pub(crate) mod steps;
+mod torn;
+mod transactions;
+mod turns;
 
 use std::ops::Range;
 

@@ -1,5 +1,6 @@
 //! The program with files, values and environments as people save and type them.
 
+mod bad_input;
 mod files;
 mod grpc;
 mod keys;

@@ -2,6 +2,7 @@
 
 mod handover;
 mod lag;
+mod status;
 mod thin;
 mod traffic;
 mod tunnels;

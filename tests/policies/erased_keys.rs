@@ -11,7 +11,7 @@ use tombolo_testing::{
     world::{World, held_by, held_by_all, marker, with_home},
 };
 
-use crate::it::access::{connect, protect};
+use crate::security::access::{connect, protect};
 
 const PAIR: [(&str, usize); 2] = [("us", 1), ("eu", 1)];
 /// An erasure waits for the readers of the change log, and for a region that is away.

@@ -62,7 +62,7 @@ impl Cell {
                 self.recover_with_parts().await;
             }
             Loss::Healing => {
-                // What a leader records when it finds that a damaged replica has led. `it::healing` has that part.
+                // What a leader records when it finds that a damaged replica has led. `nodes::healing` has that part.
                 let shard = self
                     .us()
                     .iter()

@@ -20,7 +20,7 @@
 //! Reading order: [`step`], [`region`], [`link`], [`repair`], [`world`], [`oracle`], [`split`]. Namespace
 //! policies have a simulation of their own, [`policy`], and so have the [`catalog`] and [`commits`] over several shards.
 //!
-//! Not here: Raft, disks, and the tasks around the core, which `tests/it` tests with real nodes.
+//! Not here: Raft, disks, and the tasks around the core, which `tests/cluster.rs` tests with real nodes.
 //! See `docs/internals/testing.md`.
 
 pub mod catalog;

@@ -1,4 +1,4 @@
-//! Mirrors against scripted watches. `tests/it/mirror.rs` has those with real servers.
+//! Mirrors against scripted watches. `tests/feeds/mirror.rs` has those with real servers.
 
 use std::time::{Duration, SystemTime};
 use tombolo_client::proto::watch_event::Body;

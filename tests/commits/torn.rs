@@ -21,7 +21,7 @@ use tombolo_testing::{
     values, wait_for_keys, wait_for_namespace, wait_until,
 };
 
-use crate::it::access::{DENIED, connect, protect, refusal};
+use crate::security::access::{DENIED, connect, protect, refusal};
 
 const REGIONS: [(&str, usize); 2] = [("us", 3), ("eu", 1)];
 const SHARDS: u16 = 3;

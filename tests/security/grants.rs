@@ -21,7 +21,7 @@ use tombolo_service::reason::Reason;
 use tombolo_testing::{Cluster, channel, create_user, grant, seed, with_token};
 use tonic::{Response, Status, transport::Channel};
 
-use crate::it::access::{connect, protect};
+use crate::security::access::{connect, protect};
 
 const USERS: u64 = 16;
 const REQUESTS_PER_USER: u64 = 40;

@@ -13,7 +13,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::it::access::{connect, protect};
+use crate::security::access::{connect, protect};
 
 const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 /// RPCs that are not in our protocol files.

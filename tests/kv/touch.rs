@@ -10,7 +10,7 @@ use tombolo_client::{
 };
 use tombolo_testing::{Cluster, channel, metric, values, wait_until, with_links_paused};
 
-use crate::it::access::refusal;
+use crate::security::access::refusal;
 
 const HOUR: Duration = Duration::from_secs(3600);
 

@@ -14,7 +14,7 @@ use tombolo_testing::{
 use tonic::{IntoRequest, transport::Channel};
 
 use super::HOUR;
-use crate::it::access::protect;
+use crate::security::access::protect;
 
 fn request(namespace: &str, key: &'static str) -> pb::TouchRequest {
     let (namespace, ttl) = (namespace.to_owned(), Some((3 * HOUR).try_into().unwrap()));

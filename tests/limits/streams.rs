@@ -24,9 +24,9 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::it::{
-    access::{connect, protect},
+use crate::{
     indexes,
+    security::access::{connect, protect},
 };
 
 /// Every streaming method that the client port serves, and whether its requests are a stream.

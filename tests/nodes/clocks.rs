@@ -11,7 +11,7 @@ use tombolo_client::{
 use tombolo_core::clock_guard::ClockState;
 use tombolo_testing::{Cluster, TestNode, channel, metric, put_request, wait_until};
 
-use crate::it::data::first_leader;
+use crate::kv::keys::first_leader;
 
 const HOURS_MS: i64 = 8 * 3_600_000;
 /// The default of `clock.max_offset`.

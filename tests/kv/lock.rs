@@ -11,7 +11,7 @@ use tombolo_testing::{
     Cluster, TIMEOUT, create_user, frequent_cleanup, grant, wait_for_membership, wait_until,
 };
 
-use crate::it::access::{DENIED, connect, protect, refusal};
+use crate::security::access::{DENIED, connect, protect, refusal};
 
 /// So long that no test loses a lock by accident.
 const LONG: Duration = Duration::from_secs(3600);

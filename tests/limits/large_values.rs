@@ -20,9 +20,9 @@ use tombolo_testing::{
     wait_for_membership, wait_for_namespace, wait_until, wait_until_trimmed, with_links_paused,
 };
 
-use crate::it::{
-    cleanup::{run, succeeds},
-    members::join_later,
+use crate::{
+    nodes::cleanup::{run, succeeds},
+    regions::members::join_later,
 };
 
 /// Sets what an operator has to set.

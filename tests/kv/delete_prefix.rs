@@ -9,7 +9,7 @@ use tombolo_testing::{
     Certificates, Cluster, create_user, grant, wait_for_namespace, wait_until, with_links_paused,
 };
 
-use crate::it::access::{DENIED, refusal};
+use crate::security::access::{DENIED, refusal};
 
 const RULES: [Rule; 8] = [
     Rule::Lww,

@@ -16,7 +16,7 @@ use tombolo_testing::{
 };
 use tonic::Request;
 
-use crate::it::access::{connect, protect};
+use crate::security::access::{connect, protect};
 
 /// Removes a grant from the role of the user `app`.
 async fn withdraw(admin: &Client, verbs: &[Verb]) {

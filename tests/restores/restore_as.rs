@@ -9,7 +9,7 @@ use tombolo_testing::{
     Cluster, TIMEOUT, US_AND_EU, metric, values, wait_for_namespace, wait_until, with_links_paused,
 };
 
-use crate::it::cleanup::{run, succeeds};
+use crate::nodes::cleanup::{run, succeeds};
 
 const INEXACT: &str = "were not restored exactly";
 

@@ -14,8 +14,8 @@ use tombolo_testing::{
     wait_until_equal, wait_until_trimmed, with_links_paused,
 };
 
-use super::members::join_later;
 use crate::api::activity::events;
+use crate::regions::members::join_later;
 
 const THREE_AND_ONE: [(&str, usize); 2] = [("us", 3), ("eu", 1)];
 

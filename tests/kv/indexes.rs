@@ -15,7 +15,7 @@ use tombolo_testing::{
     world::{World, held_by, held_by_all, marker},
 };
 
-use super::access::{connect, protect};
+use crate::security::access::{connect, protect};
 
 /// A `-` before a path makes it descending, and a `*` gives it `each`.
 pub(super) fn on(paths: &[&str]) -> pb::Index {

@@ -11,7 +11,7 @@ use tombolo_client::{
 use tombolo_service::reason::Reason;
 use tombolo_testing::{Cluster, TIMEOUT, US_AND_EU, wait_for_namespace, wait_until};
 
-use crate::it::data::first_leader;
+use crate::kv::keys::first_leader;
 
 fn value(got: &GetResult) -> Option<String> {
     got.value().map(|data| String::from_utf8_lossy(data).into_owned())

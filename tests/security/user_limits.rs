@@ -13,7 +13,7 @@ use tombolo_testing::{
 use tonic::{Code, Request, Status, codec::CompressionEncoding};
 use tonic_types::StatusExt as _;
 
-use crate::it::access::protect;
+use crate::security::access::protect;
 
 /// The configuration key of the limit that a user has reached.
 fn limit_in(status: &Status) -> String {

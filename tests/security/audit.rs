@@ -7,7 +7,7 @@ use tombolo_client::{
 };
 use tombolo_testing::{Cluster, TIMEOUT, create_user, grant, tombolo, wait_until};
 
-use crate::it::access::{connect, protect};
+use crate::security::access::{connect, protect};
 
 /// A client that does not repeat slow calls. The log has every attempt.
 pub(crate) async fn without_repeats(client: Client) -> Client {

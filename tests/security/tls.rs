@@ -193,7 +193,7 @@ async fn the_audit_log_names_callers_and_operators_do_nothing_without_it() {
         ..ClientConfig::default()
     };
     let client = certificates.client_of(&cluster, "us", "app").await;
-    let client = crate::it::audit::without_repeats(client).await;
+    let client = crate::security::audit::without_repeats(client).await;
     client.admin().create_namespace("carts", proto::Rule::Lww).await.unwrap();
     let node = cluster.node("us");
     let audit = node.config.data_dir.join("audit");

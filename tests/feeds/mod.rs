@@ -1,0 +1,5 @@
+//! Watches and mirrors.
+
+mod many_watchers;
+mod mirror;
+mod watch;

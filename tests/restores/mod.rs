@@ -1,0 +1,5 @@
+//! Backups, restores and undo.
+
+mod backups;
+mod restore_as;
+mod undo;
