@@ -6,11 +6,11 @@
 mod api;
 mod commits;
 mod compiler;
-mod kv;
 mod encryption;
 mod feeds;
 mod guides;
 mod inputs;
+mod kv;
 mod limits;
 mod links;
 mod nodes;

@@ -1,4 +1,4 @@
-//! Data directories of earlier formats, in `tests/stores`: this version must open them.
+//! Data directories of earlier formats, in `tests/data/stores`: this version must open them.
 //!
 //! After a change of the format, `UPDATE=1 cargo test --test basic stores::` adds a directory. Never
 //! change the others.
@@ -13,7 +13,7 @@ use tombolo_storage::NEWEST_FORMAT_VERSION;
 use tombolo_testing::{Cluster, TestNode, copy_dir, metrics, wait_until};
 
 fn stores() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/stores")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stores")
 }
 
 async fn start(prepare: impl AsyncFnOnce(&mut [TestNode])) -> (Cluster, Client) {

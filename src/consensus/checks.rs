@@ -5,7 +5,7 @@
 //! that a majority contradicts gets a finding ([`crate::healing`]). Without a majority, the replicas are *in dispute*:
 //! they serve nothing, and scrub, because one that contradicts its own trees is wrong.
 //!
-//! Not here: the digests (`tombolo-storage`), and when to scrub (`tombolo-shard`).
+//! Not here: the digests (`tombolo-storage`), and when to scrub (`tombolo-upkeep`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -9,7 +9,7 @@
 //! * A replica with data stays open while no leader answers: the group may need its vote.
 //! * A replaced parent is the exception to both: it never returns, and its group may be gone.
 //!
-//! Not here: the work of a replica (`tombolo-shard`), and purging dropped data from files.
+//! Not here: the work of a replica (`tombolo-shard`), and purging dropped data from files (`tombolo-upkeep`).
 
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 

@@ -17,7 +17,7 @@
 //! * A clock that was outside is accepted again at four fifths of the bound, so that one near the
 //!   bound does not flap.
 //!
-//! Not here: probing (`tombolo-service`), reading clocks, and the consequences (`tombolo-shard`).
+//! Not here: probing (`tombolo-service`), reading clocks, and the consequences (`tombolo-topology`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

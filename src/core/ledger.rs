@@ -14,7 +14,7 @@
 //! * Entries are ordered by the time at which they were recorded ([`LedgerPosition`]). Pagination
 //!   and retention rely on it.
 //!
-//! Not here: when entries expire (`tombolo-shard`), and where they are stored (`tombolo-storage`).
+//! Not here: when entries expire (`tombolo-upkeep`), and where they are stored (`tombolo-storage`).
 
 mod mark;
 

@@ -52,6 +52,7 @@ pub mod migrate;
 pub mod outgoing;
 pub mod pending;
 pub mod policy;
+pub mod pull;
 pub mod readers;
 pub mod recent;
 pub mod record;

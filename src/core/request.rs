@@ -17,7 +17,7 @@
 //! * Requests with different content have different tags, even if a client uses the same id for
 //!   both. So neither hides the other.
 //!
-//! Not here: how long results are stored (`tombolo-shard`, `collect`).
+//! Not here: how long results are stored (`tombolo-upkeep`).
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3Default;

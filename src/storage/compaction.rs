@@ -6,7 +6,7 @@
 //! A removed blob only becomes garbage in this way, and may keep its space until its file is
 //! compacted too (`blobs/compaction.rs`).
 //!
-//! Not here: when to compact (`tombolo-shard`).
+//! Not here: when to compact (`tombolo-upkeep`).
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -1,7 +1,7 @@
 //! Searches for what erasures of keys cover ([`tombolo_core::erasure`]). An erasure has only the hash of its key, so
 //! each search reads all of a namespace's pairs of one kind, unless the shard cannot have the keys.
 //!
-//! Not here: the removal (`tombolo-shard`), and the files (`purge`).
+//! Not here: the removal (`tombolo-upkeep`), and the files (`purge`).
 
 pub(crate) mod purge;
 

@@ -3,7 +3,7 @@
 //! A search passes once over a range of keys, in steps of bounded size. Each step continues where
 //! the last one ended, so it does not pass over RocksDB's markers for what was just deleted.
 //!
-//! Not here: when to search, and the removal (`tombolo-shard`).
+//! Not here: when to search, and the removal (`tombolo-upkeep`).
 
 use std::ops::Range;
 

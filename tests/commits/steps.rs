@@ -69,7 +69,13 @@ impl<'a> Manual<'a> {
     }
 
     async fn take(&self, part: usize, step: Step) -> StepOutcome {
-        self.leader(part).await.step(step, false, Instant::now() + TIMEOUT).await.unwrap().0
+        self.leader(part)
+            .await
+            .commits()
+            .step(step, false, Instant::now() + TIMEOUT)
+            .await
+            .unwrap()
+            .0
     }
 
     /// Returns the verdict that commits.

@@ -149,7 +149,8 @@ async fn a_stuck_commit_is_a_problem_and_a_metric_that_name_the_shard_that_it_wa
 
     cluster.nodes[*far_host].stop().await;
     let prepare = Step::Prepare { attempt: Attempt { time, number: 1 }, part, decider };
-    let (outcome, _) = shard.step(prepare, false, Instant::now() + TIMEOUT).await.unwrap();
+    let (outcome, _) =
+        shard.commits().step(prepare, false, Instant::now() + TIMEOUT).await.unwrap();
     assert!(matches!(outcome.vote, Some(Vote::Prepared(_))), "{outcome:?}");
 
     let name = "tombolo_commit_stuck_seconds";

@@ -18,7 +18,7 @@ use tombolo_testing::{
 use crate::security::access::{connect, protect};
 
 /// A `-` before a path makes it descending, and a `*` gives it `each`.
-pub(super) fn on(paths: &[&str]) -> pb::Index {
+pub(crate) fn on(paths: &[&str]) -> pb::Index {
     let field = |text: &&str| pb::IndexField {
         path: text.trim_start_matches(['-', '*']).to_owned(),
         descending: text.starts_with('-'),
@@ -35,7 +35,7 @@ async fn wait_for_index(client: &Client, namespace: &str, name: &str) {
     .await;
 }
 
-pub(super) async fn create(cluster: &Cluster, namespace: &str, name: &str, index: pb::Index) {
+pub(crate) async fn create(cluster: &Cluster, namespace: &str, name: &str, index: pb::Index) {
     cluster.wait_for_newest_level().await;
     cluster.client("us").await.admin().create_index(namespace, name, index).await.unwrap();
     for node in &cluster.nodes {

@@ -5,7 +5,7 @@ mod conflicts;
 mod delete_prefix;
 mod delimiter;
 mod exactly_once;
-mod indexes;
+pub(crate) mod indexes;
 pub(crate) mod keys;
 mod load_dump;
 mod lock;

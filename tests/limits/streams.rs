@@ -25,7 +25,7 @@ use tonic::{
 use tonic_prost::ProstCodec;
 
 use crate::{
-    indexes,
+    kv::indexes,
     security::access::{connect, protect},
 };
 

@@ -235,10 +235,10 @@ async fn a_rehearsal_never_raises_a_real_region() {
     cluster.stop().await;
 }
 
-/// `tests/rehearsed/make` describes the directory.
+/// `tests/data/rehearsed/make` describes the directory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_that_an_earlier_version_raised_by_a_rehearsal_is_lifted_to_level_5() {
-    let stored = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/rehearsed/data");
+    let stored = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/rehearsed/data");
     for (rehearses, finished) in [(false, 6), (true, 5)] {
         let copy = async |nodes: &mut [TestNode]| {
             nodes[0].config.raft_log.segment_bytes = 1 << 20;

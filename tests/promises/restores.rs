@@ -84,11 +84,11 @@ async fn a_backup_is_restored_by_nodes_whose_log_entries_are_smaller_than_its_me
     new.stop().await;
 }
 
-/// `tests/backups` has backups that earlier versions wrote, with the data that [`check`] expects.
+/// `tests/data/backups` has backups that earlier versions wrote, with the data that [`check`] expects.
 /// Never change them; add one when the format changes.
 #[tokio::test]
 async fn backups_of_earlier_versions_can_be_restored() {
-    let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/backups");
+    let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/backups");
     for place in std::fs::read_dir(formats).expect("a directory") {
         let data = TempDir::new().expect("a directory");
         // A restore adds a file.

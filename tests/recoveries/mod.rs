@@ -88,7 +88,7 @@ impl Cell {
         for node in self.world.cluster.nodes[1..].iter().flat_map(|node| &node.node) {
             for namespace in node.shards().catalog().current().iter() {
                 assert!(
-                    node.shards().led().all(|shard| shard.holds(namespace.id)),
+                    node.shards().led().all(|shard| shard.policies().holds(namespace.id)),
                     "{}",
                     namespace.name
                 );

@@ -365,7 +365,7 @@ async fn a_backup_waits_for_the_part_of_a_commit_whose_coordinator_is_lost() {
     let (attempt, hashes) = (Attempt { time, number: 1 }, (part.hash, decider.hash));
     let send = async |hash, step| {
         let shard = shards.replica(map.shard_of_hash(hash)).unwrap();
-        shard.step(step, true, Instant::now() + TIMEOUT).await.unwrap().0
+        shard.commits().step(step, true, Instant::now() + TIMEOUT).await.unwrap().0
     };
     let prepared = send(hashes.0, Step::Prepare { attempt, part, decider: hashes.1 }).await;
     let Some(Vote::Prepared(number)) = prepared.vote else { panic!("{prepared:?}") };

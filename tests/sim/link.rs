@@ -9,8 +9,12 @@ use std::{
 };
 
 use tombolo_core::{
-    Actor, Change, RegionId, VersionVector, outgoing::Outgoing, pending::Pending,
-    relay::RelayRequest, reports::Report,
+    Actor, Change, RegionId, VersionVector,
+    outgoing::Outgoing,
+    pending::Pending,
+    pull::{Acknowledger, Watchdog},
+    relay::RelayRequest,
+    reports::Report,
 };
 
 use crate::repair::{Receiver, RepairReply, RepairRequest};
@@ -81,8 +85,7 @@ pub struct Stream {
     /// The source in the incarnation that the puller had recorded when it opened the stream.
     pub source: Actor,
     pub pending: Pending,
-    /// The frontier that was last acknowledged.
-    pub acknowledged: VersionVector,
+    pub acknowledger: Acknowledger,
     /// The vector up to which the source's log is trimmed, if the puller's position is before it.
     pub trimmed: Option<VersionVector>,
     pub due: Option<DueRepair>,
@@ -90,9 +93,10 @@ pub struct Stream {
     pub relay_request: RelayRequest,
     /// Whether a batch is in the Raft log.
     pub is_ingesting: bool,
-    pub last_message_at: Duration,
-    /// When a batch was last applied, or there was nothing to apply.
-    pub last_progress_at: Duration,
+    /// Watches for messages.
+    pub silence: Watchdog,
+    /// Watches the changes that wait.
+    pub watchdog: Watchdog,
 }
 
 /// The source's end of a stream.

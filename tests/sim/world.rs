@@ -31,6 +31,7 @@ use tombolo_core::{
     },
     element::user_key,
     execute,
+    pull::AfterBatch,
     staging::{Basis, Folding, Staging},
     typed::{Action, Mutation},
 };
@@ -890,15 +891,13 @@ impl World {
                     let now = self.now;
                     let Some(stream) = self.stream_of(at, source, session) else { return Ok(()) };
                     stream.is_ingesting = false;
-                    stream.last_progress_at = now;
-                    let is_broken = matches!(
-                        ingested.stopped,
-                        Some(StopReason::Gap | StopReason::SourceRejected)
-                    );
-                    if is_broken {
-                        self.reset_stream(at, source);
-                    } else {
-                        self.acknowledge(at, source);
+                    stream.watchdog.note_progress(now);
+                    match AfterBatch::of(ingested.stopped) {
+                        AfterBatch::Acknowledge => self.acknowledge(at, source),
+                        AfterBatch::Resubscribe => self.subscribe(at, source),
+                        AfterBatch::Reopen(_) | AfterBatch::Regressed(_) => {
+                            self.reset_stream(at, source)
+                        }
                     }
                 }
             }

@@ -266,7 +266,7 @@ mod slow {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_backup_of_the_first_format_gives_the_same_shards_before_and_after_a_split() {
         let (place, mut found) = (TempDir::new().unwrap(), Vec::new());
-        let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/backups/1");
+        let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/backups/1");
         copy_dir(&stored, place.path());
         for splits_first in [false, true] {
             let cluster = start(3).await;

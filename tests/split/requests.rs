@@ -213,7 +213,8 @@ async fn the_stock_is_sold_exactly_a_conflict_is_merged_and_fencing_numbers_rise
     let id = catalog.named("notes").unwrap().id;
     let record = parent.store().record(id, key.as_bytes()).unwrap().unwrap();
     let inputs = record.siblings().iter().map(|it| it.dot).collect();
-    let late = Settlement::Merged { version: parent.stamp(id).version, inputs, value: None };
+    let late =
+        Settlement::Merged { version: parent.policies().stamp(id).version, inputs, value: None };
     prepare_both(&world).await;
 
     let (is_split, sold, fencing) = (Cell::new(false), Cell::new(0), Cell::new(0));

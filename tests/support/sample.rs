@@ -1,4 +1,4 @@
-//! The data of the tests of backups, which is also in the stored backups of `tests/backups`.
+//! The data of the tests of backups, which is also in the stored backups of `tests/data/backups`.
 
 use tombolo_client::{Client, proto::Rule};
 

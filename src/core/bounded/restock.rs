@@ -17,7 +17,7 @@
 //! * A region that has a request's receipt or pending restock does not execute the request.
 //! * A tombstone is collected only when no pending restock needs it. By then, all duplicates have arrived.
 //!
-//! Not here: when a leader confirms, and how long it keeps receipts (`tombolo-shard`).
+//! Not here: when a leader confirms, and how long it keeps receipts (`tombolo-upkeep`).
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-// The messages of the API as JSON. tests/console/generate-types.mjs generates them from the OpenAPI document.
-import type { GetResponse, HistoryReference, KeyResult } from '../../../tests/console/generated/messages.js';
+// The messages of the API as JSON. tests/suites/console/generate-types.mjs generates them from the OpenAPI document.
+import type { GetResponse, HistoryReference, KeyResult } from '../../../tests/suites/console/generated/messages.js';
 
-export type * from '../../../tests/console/generated/messages.js';
+export type * from '../../../tests/suites/console/generated/messages.js';
 export type {
   ConflictReview as Review,
   GetConflictResponse as ConflictDetails,
@@ -11,7 +11,7 @@ export type {
   NamespacePolicy as Policy,
   NamespaceTraffic as Traffic,
   RegionReport as Report,
-} from '../../../tests/console/generated/messages.js';
+} from '../../../tests/suites/console/generated/messages.js';
 
 /** Any message that has a key. */
 export type Keyed = Pick<KeyResult, 'key' | 'keyBase64'>;

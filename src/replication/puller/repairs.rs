@@ -225,7 +225,7 @@ impl Stream<'_> {
             puller.set_phase(id, LinkPhase::Streaming);
             puller.statuses.update(puller.key(id), |status| status.repairs_done += 1);
         }
-        self.last_progress_at = Instant::now();
+        self.watchdog.note_progress(self.age());
         *self.progress = Progress::Applied;
         self.acknowledge(id).await?;
         self.update_lag(id);

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use futures::{
@@ -15,8 +16,9 @@ use tokio::{
 };
 use tombolo_core::{
     Actor, Change, HybridTime, NamespaceId, VersionVector,
-    command::{IngestOutcome, StopReason},
+    command::IngestOutcome,
     policy::Stamp,
+    pull::{AfterBatch, ReopenCause, Watchdog},
     relay::RelayRequest,
     reports::Report,
 };
@@ -66,8 +68,9 @@ pub(super) struct Stream<'a> {
     pub(super) leads: BTreeMap<NamespaceId, Option<(VersionVector, Instant)>>,
     /// The namespace of the last batch. The search for the next one starts after it.
     last_ingested: NamespaceId,
-    /// The last time that a frontier advanced, or that no change was waiting.
-    pub(super) last_progress_at: Instant,
+    opened_at: Instant,
+    /// Watches the namespaces without a policy.
+    pub(super) watchdog: Watchdog,
     /// The size of the changes that are not applied yet.
     buffered: Share,
     pub(super) progress: &'a mut Progress,
@@ -99,7 +102,8 @@ impl<'a> Stream<'a> {
             relayed: puller.paths.relayed_by(puller.peer.id),
             leads: BTreeMap::new(),
             last_ingested: NamespaceId::CATALOG,
-            last_progress_at: Instant::now(),
+            opened_at: Instant::now(),
+            watchdog: Watchdog::new(Duration::ZERO),
             buffered: puller.statuses.receive_budget.share(),
             progress,
         }
@@ -120,7 +124,7 @@ impl<'a> Stream<'a> {
         let mut ticks = tokio::time::interval(FRONTIER_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut waited_for = shard.peers().watch_awaited();
-        let mut silence = (Instant::now(), stream.motion().allowance());
+        let mut silence = (Watchdog::new(self.age()), stream.motion().allowance());
         let mut repair_locks = self.puller.repair_locks.watch();
         self.puller.drop_links_except(&self.puller.linked_namespaces());
         self.follow_changes().await?;
@@ -208,6 +212,11 @@ impl<'a> Stream<'a> {
                 }
             }
         }
+    }
+
+    /// The time for the rules in [`tombolo_core::pull`].
+    pub(super) fn age(&self) -> Duration {
+        self.opened_at.elapsed()
     }
 
     pub(super) fn working(&self) -> impl Iterator<Item = (&NamespaceId, &Subscription)> {
@@ -333,7 +342,7 @@ impl<'a> Stream<'a> {
         // Changes of a namespace that is no longer pulled may still be in flight.
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return Ok(()) };
         if self.working.insert(id) {
-            subscription.last_progress_at = Instant::now();
+            subscription.watchdog.note_progress(self.opened_at.elapsed());
         }
         if !subscription.pending_stamp.covers(stamp) {
             subscription.pending_stamp = stamp;
@@ -407,7 +416,7 @@ impl<'a> Stream<'a> {
             let ready = subscription.pending.take_ready_unless(&frontier, bytes_max, is_held);
             if !ready.is_empty() {
                 self.last_ingested = id;
-                subscription.last_progress_at = Instant::now();
+                subscription.watchdog.note_progress(self.opened_at.elapsed());
                 let (shard, source) = (shard.clone(), self.source);
                 let namespace = Arc::clone(&subscription.namespace);
                 let traced = TracedChanges::of(&self.puller.tracer, &shard, &namespace, &ready);
@@ -431,25 +440,27 @@ impl<'a> Stream<'a> {
     ) -> Result<(), PullError> {
         // The batch may have been applied nevertheless. The link reopens at the current frontier.
         let outcome = result.map_err(|error| broken(format!("cannot ingest: {error}")))?;
-        self.last_progress_at = Instant::now();
+        self.watchdog.note_progress(self.age());
         if outcome.applied > 0 {
             *self.progress = Progress::Applied;
         }
-        match outcome.stopped {
-            None | Some(StopReason::Dependency) => {}
-            // The batch is dropped. It must be sent again, when the shard holds the namespace or has unlocked the key.
-            Some(StopReason::NotHeld | StopReason::Locked) => {
-                self.resubscribe(&[id].into(), |_, _, _| true).await?
-            }
-            Some(StopReason::Gap) => return Err(broken("the stream has a gap")),
-            Some(StopReason::OwnChangeUnknown) => return Err(RepairError::OwnChangeUnknown.into()),
-            Some(StopReason::SourceRejected) => {
+        match AfterBatch::of(outcome.stopped) {
+            AfterBatch::Acknowledge => {}
+            AfterBatch::Resubscribe => self.resubscribe(&[id].into(), |_, _, _| true).await?,
+            AfterBatch::Reopen(ReopenCause::Gap) => return Err(broken("the stream has a gap")),
+            AfterBatch::Reopen(ReopenCause::SourceRejected) => {
                 return Err(broken(
                     "this shard has recorded the peer as fenced, or in another incarnation",
                 ));
             }
-            Some(StopReason::DotReused(dot)) => return Err(RepairError::DotReused(dot).into()),
-            Some(StopReason::TooManyActors) => return Err(broken(wire::too_many_actors())),
+            AfterBatch::Reopen(ReopenCause::TooManyActors) => {
+                return Err(broken(wire::too_many_actors()));
+            }
+            AfterBatch::Regressed(reused) => {
+                return Err(reused
+                    .map_or(RepairError::OwnChangeUnknown, RepairError::DotReused)
+                    .into());
+            }
         }
         self.acknowledge(id).await?;
         for &origin in self.subscriptions.get(&id).iter().flat_map(|it| &it.relayed.changes) {
@@ -459,20 +470,22 @@ impl<'a> Stream<'a> {
         Ok(())
     }
 
-    /// Fails if the peer sends nothing. `silence` has the beginning of the present time limit.
+    /// Fails if the peer sends nothing, unless the connection is busy with other streams.
     fn check_silence(
         &self,
         stream: &Inbound<pb::PullResponse>,
-        silence: &mut (Instant, Allowance),
+        (silence, allowance): &mut (Watchdog, Allowance),
     ) -> Result<(), PullError> {
         let limit = STREAM_HEARTBEAT_INTERVAL + self.puller.config.watchdog;
-        if stream.silence() <= FRONTIER_INTERVAL {
-            *silence = (Instant::now(), stream.motion().allowance());
-        } else if silence.0.elapsed() >= limit {
-            if !silence.1.extend(limit) {
+        let is_silent = FRONTIER_INTERVAL < stream.silence();
+        if !is_silent {
+            *allowance = stream.motion().allowance();
+        }
+        if silence.has_expired(is_silent, limit, self.age()) {
+            if !allowance.extend(limit) {
                 return Err(broken(format!("the peer has sent nothing for {limit:?}")));
             }
-            silence.0 = Instant::now();
+            silence.note_progress(self.age());
         }
         Ok(())
     }
@@ -489,8 +502,8 @@ impl<'a> Stream<'a> {
             let (missing, is_slow) =
                 (causes.events_beyond(&local), transfers.receives_slowly(causes, &local));
             if missing < std::mem::replace(&mut subscription.missing_causes, missing) || is_slow {
-                (subscription.last_progress_at, self.last_progress_at) =
-                    (Instant::now(), Instant::now());
+                subscription.watchdog.note_progress(self.opened_at.elapsed());
+                self.watchdog.note_progress(self.opened_at.elapsed());
             }
         }
     }
@@ -505,10 +518,8 @@ impl<'a> Stream<'a> {
         // A repair at a rate may take days, and delays no namespace that is watched here.
         let locked = self.puller.repair_locks.watch().borrow().clone();
         let is_repairing = locked.into_iter().any(|id| policy_rate(&self.puller.shard, id) == 0);
-        if is_repairing || (missing.is_none() && self.ingest.is_none()) {
-            self.last_progress_at = Instant::now();
-        }
-        if self.last_progress_at.elapsed() > limit {
+        let is_waiting = !is_repairing && (missing.is_some() || self.ingest.is_some());
+        if self.watchdog.has_expired(is_waiting, limit, self.opened_at.elapsed()) {
             let missing = missing.map(ToString::to_string).unwrap_or_default();
             return Err(broken(format!(
                 "no change was applied for {limit:?}: waiting for {missing}"

@@ -5,10 +5,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::{sync::mpsc, time::Instant};
 use tombolo_core::{
-    Actor, NamespaceId, VersionVector,
+    NamespaceId, VersionVector,
     catalog::Namespace,
     pending::Pending,
     policy::{Schedule, Stamp},
+    pull::{Acknowledgement, Acknowledger, Watchdog},
     relay::RelayRequest,
     reports::Report,
 };
@@ -26,10 +27,6 @@ use crate::{
 /// A peer that has withdrawn a namespace with a policy, and reports nothing on it for this long, does not serve it.
 const SILENCE_MAX: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
 
-/// The time between two acknowledgements of writes that the peer has not sent. The peer also learns of these writes from
-/// reports, and asks for an acknowledgement if a request waits for them.
-const LAZY_INTERVAL: Duration = Duration::from_secs(15);
-
 /// One namespace of a stream.
 pub(super) struct Subscription {
     pub(super) namespace: Arc<Namespace>,
@@ -46,45 +43,19 @@ pub(super) struct Subscription {
     pub(super) served_at: Option<Instant>,
     /// Whether the peer's last heartbeat had no reports.
     pub(super) is_withdrawn: bool,
-    /// The last time that no change was waiting, or that one was applied.
-    pub(super) last_progress_at: Instant,
+    pub(super) watchdog: Watchdog,
     /// How many events the first waiting change lacked at the last look.
     pub(super) missing_causes: u64,
     /// The peer's frontier, according to its reports and changes.
     pub(super) peer_frontier: VersionVector,
-    acknowledged: Position,
-    acknowledged_at: Instant,
+    acknowledger: Acknowledger,
     /// Set if this region lacks changes that the peer has trimmed: the end of the trimmed part.
     pub(super) trimmed: Option<VersionVector>,
     pub(super) next_repair: Option<ScheduledRepair>,
 }
 
-/// What the peer is told about a namespace.
-#[derive(Clone, PartialEq, Eq)]
-struct Position {
-    frontier: VersionVector,
-    stamp: Stamp,
-    /// The causes of urgent changes; empty if all are applied.
-    awaited: VersionVector,
-    is_awaited: bool,
-    /// The writes for which requests wait, if the peer is to pass on their acknowledgements.
-    waits_for: VersionVector,
-}
-
-impl Position {
-    fn at(frontier: VersionVector, stamp: Stamp) -> Self {
-        Self {
-            frontier,
-            stamp,
-            awaited: VersionVector::new(),
-            is_awaited: false,
-            waits_for: VersionVector::new(),
-        }
-    }
-}
-
 impl Subscription {
-    fn new(namespace: Arc<Namespace>, acknowledged: Position) -> Self {
+    fn new(namespace: Arc<Namespace>, told: Acknowledgement, now: Duration) -> Self {
         Self {
             namespace,
             schedule: None,
@@ -94,11 +65,10 @@ impl Subscription {
             held_reports: None,
             served_at: None,
             is_withdrawn: false,
-            last_progress_at: Instant::now(),
+            watchdog: Watchdog::new(now),
             missing_causes: 0,
             peer_frontier: VersionVector::new(),
-            acknowledged,
-            acknowledged_at: Instant::now(),
+            acknowledger: Acknowledger::new(told, now),
             trimmed: None,
             next_repair: None,
         }
@@ -139,7 +109,7 @@ impl Stream<'_> {
         let (deferred, pressing): (BTreeSet<_>, _) =
             due.iter().partition(|&&id| self.may_defer_acknowledgement(id));
         self.acknowledge_each(&pressing).await?;
-        // A leaver stops counting when its cut is applied.
+        // Stop waiting for a removed region once its last writes are applied.
         self.subscribe(&due).await?;
         self.restart_stuck().await?;
         self.resume_trimmed().await?;
@@ -149,8 +119,7 @@ impl Stream<'_> {
                 it.held_reports.is_some()
                     || (it.served_at.is_some() && it.is_withdrawn)
                     || (it.has_policy() && it.relayed != RelayRequest::default())
-                    || it.acknowledged.is_awaited
-                    || !it.acknowledged.awaited.is_empty()
+                    || it.acknowledger.has_told_of_waiting()
             };
             deferred.contains(&id)
                 || self.subscriptions.get(&id).is_some_and(is_active)
@@ -159,22 +128,14 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Whether the peer would only learn of writes that it has neither made nor relays, and has heard of some recently.
     fn may_defer_acknowledgement(&self, id: NamespaceId) -> bool {
         let Some((it, position)) = self.subscriptions.get(&id).zip(self.position(id)) else {
             return false;
         };
-        let known = &it.acknowledged;
-        let is_news = |(actor, seq): (Actor, u64)| {
-            actor.region == self.source.region && seq != known.frontier.get(actor)
-        };
         !id.is_system()
             && !it.has_policy()
             && it.relayed == RelayRequest::default()
-            && it.acknowledged_at.elapsed() < LAZY_INTERVAL
-            && position.frontier != known.frontier
-            && !position.frontier.iter().any(is_news)
-            && Position { frontier: known.frontier.clone(), ..position } == *known
+            && it.acknowledger.may_defer(&position, self.source.region, self.age())
     }
 
     /// Makes all namespaces due if the peer has split the shard, or relays other regions than before.
@@ -245,7 +206,7 @@ impl Stream<'_> {
             self.subscriptions.remove(&id);
             return Ok(());
         };
-        let position = Position::at(position.frontier, position.stamp);
+        let position = Acknowledgement::of(position.frontier, position.stamp);
         let schedule = puller.schedule(id);
         let relayed = self.relay_request(id, schedule.is_some());
         send(
@@ -253,10 +214,12 @@ impl Stream<'_> {
             wire::subscribe(&namespace, &position.frontier, position.stamp, &relayed, continues),
         )
         .await?;
-        let new = || Subscription::new(namespace, position.clone());
+        let now = self.age();
+        let new = || Subscription::new(namespace, position.clone(), now);
         let subscription = self.subscriptions.entry(id).or_insert_with(new);
         (subscription.schedule, subscription.relayed) = (schedule, relayed);
-        (subscription.acknowledged, subscription.last_progress_at) = (position, Instant::now());
+        subscription.acknowledger.resubscribe(position);
+        subscription.watchdog.note_progress(now);
         if subscription.trimmed.take().is_some() {
             subscription.next_repair = None;
         }
@@ -265,7 +228,7 @@ impl Stream<'_> {
     }
 
     /// The position of this shard; `None` if it does not hold the namespace, and must not acknowledge.
-    fn position(&self, id: NamespaceId) -> Option<Position> {
+    fn position(&self, id: NamespaceId) -> Option<Acknowledgement> {
         let shard = &self.puller.shard;
         let frontier = shard.frontier(id);
         let waits_for = self
@@ -273,11 +236,14 @@ impl Stream<'_> {
             .then(|| shard.peers().watch_awaited().borrow().get(&id).cloned());
         let waits_for = waits_for.flatten().unwrap_or_default();
         if shard.policy(id).is_none() {
-            return Some(Position { waits_for, ..Position::at(frontier, Stamp::ZERO) });
+            return Some(Acknowledgement {
+                waits_for,
+                ..Acknowledgement::of(frontier, Stamp::ZERO)
+            });
         }
         let awaited = self.puller.paths.awaited(id, &frontier);
         let is_awaited = self.puller.paths.is_awaited(id);
-        let position = Position {
+        let position = Acknowledgement {
             frontier,
             stamp: shard.policies().stamp(id),
             awaited,
@@ -335,18 +301,15 @@ impl Stream<'_> {
     /// Restarts the namespaces with a policy whose changes make no progress. They may be waiting for
     /// another region, so they do not end the stream.
     async fn restart_stuck(&mut self) -> Result<(), PullError> {
-        let working = self.working.clone();
-        for &id in &working {
-            let Some(it) = self.subscriptions.get_mut(&id) else { continue };
-            if it.pending.is_empty() || it.is_paced() || self.puller.repair_locks.is_locked(id) {
-                it.last_progress_at = Instant::now();
-            }
-        }
-        let limit = self.puller.config.watchdog;
-        self.resubscribe(&working, |_, _, it| {
-            it.has_policy() && it.last_progress_at.elapsed() > limit
-        })
-        .await
+        let now = self.age();
+        let mut stuck = self.working.clone();
+        stuck.retain(|&id| {
+            let Some(it) = self.subscriptions.get_mut(&id) else { return false };
+            let is_waiting =
+                !it.pending.is_empty() && !it.is_paced() && !self.puller.repair_locks.is_locked(id);
+            it.watchdog.has_expired(is_waiting, self.puller.config.watchdog, now) && it.has_policy()
+        });
+        self.resubscribe(&stuck, |_, _, _| true).await
     }
 
     pub(super) async fn resubscribe(
@@ -366,10 +329,11 @@ impl Stream<'_> {
     /// Acknowledges the position, if it has changed.
     pub(super) async fn acknowledge(&mut self, id: NamespaceId) -> Result<(), PullError> {
         let Some(position) = self.position(id) else { return Ok(()) };
+        let now = self.age();
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return Ok(()) };
-        if subscription.acknowledged == position {
+        let Some(position) = subscription.acknowledger.acknowledge(position, now) else {
             return Ok(());
-        }
+        };
         let acknowledge = pb::Acknowledge {
             namespace: id.0,
             frontier: wire::encode_frontier(&position.frontier),
@@ -380,7 +344,6 @@ impl Stream<'_> {
         };
         let request =
             pb::PullRequest { body: Some(pb::pull_request::Body::Acknowledge(acknowledge)) };
-        (subscription.acknowledged, subscription.acknowledged_at) = (position, Instant::now());
         send(&self.requests, request).await
     }
 

@@ -8,7 +8,7 @@
 //! So the cutoff is 0, except during a step. A round takes a few of the oldest blob files. Each of
 //! its steps compacts one table file that refers to them, and after the last RocksDB deletes them.
 //!
-//! Not here: when to compact (`tombolo-shard`).
+//! Not here: when to compact (`tombolo-upkeep`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -146,7 +146,10 @@ async fn a_healthy_region_that_is_recovered_after_the_loss_of_a_third_keeps_its_
     world.cut_off(US);
     let shards = world.cluster.nodes[1].running().shards();
     let seats = shards.catalog().current().iter().find(|it| it.name == "seats").unwrap().id;
-    assert!(shards.led().all(|shard| !shard.stage_of(seats).takes_repairs()), "too late");
+    assert!(
+        shards.led().all(|shard| !shard.policies().stage_of(seats).takes_repairs()),
+        "too late"
+    );
     world.cluster.node("eu").stop().await;
     world.cluster.node("eu").start().await;
     world.heal();

@@ -80,7 +80,7 @@ mod slow {
         }
         let (host, key) = (voters[1], key_in(data_shard(), "seat-"));
         wait_until("the host has stopped waiting for the shard", async || {
-            world.cluster.nodes[host].running().shards().catalog_shard().is_trusted()
+            world.cluster.nodes[host].running().shards().catalog_shard().trust().is_trusted()
         })
         .await;
 

@@ -344,7 +344,6 @@ async fn a_job_that_exceeds_the_history_of_watchers_stays_in_the_log_for_a_while
     sleep(Duration::from_secs(1)).await;
     let select = format!("--since {}", moment().await);
     client.namespace("default").put("key", "bad").await.unwrap();
-    let shards = cluster.nodes[0].running().shards();
     cluster.nodes[0].running().control().upkeep.cleanup.collect_now().await;
     assert_eq!(place.preview(&select).await["keys"], 1);
     cluster.stop().await;

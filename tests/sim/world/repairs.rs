@@ -150,7 +150,7 @@ impl World {
         }
         let reply = link.repair_replies.pop_front();
         if reply.is_some() {
-            stream.last_message_at = self.now;
+            stream.silence.note_progress(self.now);
         }
         match reply {
             None => return Ok(()),
@@ -397,7 +397,7 @@ impl World {
         let region = &mut self.regions[puller];
         let Some(stream) = region.leader.streams.get_mut(&source) else { return };
         let Some(repair) = stream.repair.take() else { return };
-        stream.last_progress_at = now;
+        stream.watchdog.note_progress(now);
         let attempts = stream.due.map_or(0, |due| due.attempts) + 1;
         stream.due = (!is_conclusive && attempts < 10).then(|| DueRepair {
             compare_only: repair.compare_only,

@@ -1,4 +1,5 @@
-//! Streams: the work of `puller` and `sender` of `tombolo-replication`, one message at a time.
+//! Streams: the work of `puller` and `sender` of `tombolo-replication`, one message at a time. The rules
+//! are those of the product, in `tombolo-core`.
 
 use std::time::Duration;
 
@@ -8,6 +9,8 @@ use tombolo_core::{
     members::{NotServed, check_served},
     outgoing::Outgoing,
     pending::Pending,
+    policy::Stamp,
+    pull::{Acknowledgement, Acknowledger, Watchdog},
     relay::RelayRequest,
     reports::Report,
 };
@@ -100,14 +103,14 @@ impl World {
             local,
             source: from,
             pending: Pending::default(),
-            acknowledged: VersionVector::new(),
+            acknowledger: Acknowledger::new(acknowledgement(VersionVector::new()), now),
             trimmed: None,
             due: must_repair.then_some(DueRepair { compare_only: false, at: now, attempts: 0 }),
             repair: None,
             relay_request,
             is_ingesting: false,
-            last_message_at: now,
-            last_progress_at: now,
+            silence: Watchdog::new(now),
+            watchdog: Watchdog::new(now),
         };
         region.leader.streams.insert(source, stream);
         self.subscribe(puller, source);
@@ -131,7 +134,7 @@ impl World {
         if relays_always {
             relay_request.changes.extend(ids.into_iter().filter(|&id| id != region.id));
         }
-        stream.acknowledged = frontier.clone();
+        stream.acknowledger.resubscribe(acknowledgement(frontier.clone()));
         if stream.trimmed.take().is_some() {
             stream.due = None;
         }
@@ -213,7 +216,7 @@ impl World {
         let (local, members) = (region.data.frontier(), region.members().clone());
         let leader = &mut region.leader;
         let Some(stream) = leader.streams.get_mut(&source) else { return };
-        stream.last_message_at = now;
+        stream.silence.note_progress(now);
         match reply {
             Reply::Changes(changes) => {
                 self.received[puller] += changes.len() as u64;
@@ -333,15 +336,24 @@ impl World {
 
     /// The puller acknowledges its frontier, if it has changed.
     pub(super) fn acknowledge(&mut self, puller: usize, source: usize) {
-        let region = &self.regions[puller];
-        let (frontier, is_joining) = (region.data.frontier(), region.is_joining());
-        let Some(stream) = self.stream(puller, source) else { return };
-        if stream.acknowledged != frontier && !is_joining {
-            stream.acknowledged = frontier.clone();
-            if let Some(link) = self.links.get_mut(&(puller, source)) {
-                link.requests.push_back(Request::Acknowledge(frontier));
-            }
+        let region = &mut self.regions[puller];
+        let present = acknowledgement(region.data.frontier());
+        if !region.is_joining()
+            && let Some(stream) = region.leader.streams.get_mut(&source)
+            && let Some(told) = stream.acknowledger.acknowledge(present, self.now)
+            && let Some(link) = self.links.get_mut(&(puller, source))
+        {
+            link.requests.push_back(Request::Acknowledge(told.frontier.clone()));
         }
+    }
+
+    fn may_defer_acknowledgement(&self, puller: usize, source: usize) -> bool {
+        let region = &self.regions[puller];
+        let present = acknowledgement(region.data.frontier());
+        region.leader.streams.get(&source).is_some_and(|stream| {
+            stream.relay_request == RelayRequest::default()
+                && stream.acknowledger.may_defer(&present, stream.source.region, self.now)
+        })
     }
 
     /// The periodic work of a region's leader.
@@ -358,7 +370,9 @@ impl World {
             if retry_at.is_none_or(|retry_at| retry_at <= self.now) {
                 self.open(at, source);
             }
-            self.acknowledge(at, source);
+            if !self.may_defer_acknowledgement(at, source) {
+                self.acknowledge(at, source);
+            }
             self.update_relays(at, source);
             self.resume_trimmed(at, source);
             self.check_progress(at, source);
@@ -392,14 +406,18 @@ impl World {
         let now = self.now;
         let is_repairing = self.regions[puller].leader.is_repairing();
         let Some(stream) = self.stream(puller, source) else { return };
-        if is_repairing || (stream.pending.is_empty() && !stream.is_ingesting) {
-            stream.last_progress_at = now;
-        }
-        let is_long = |since: Duration| now.saturating_sub(since) > PROGRESS_TIMEOUT;
-        if is_long(stream.last_progress_at) || is_long(stream.last_message_at) {
+        let is_waiting = !is_repairing && (!stream.pending.is_empty() || stream.is_ingesting);
+        if stream.watchdog.has_expired(is_waiting, PROGRESS_TIMEOUT, now)
+            || stream.silence.has_expired(true, PROGRESS_TIMEOUT, now)
+        {
             self.reset_stream(puller, source);
         }
     }
+}
+
+/// These worlds have no policies.
+fn acknowledgement(frontier: VersionVector) -> Acknowledgement {
+    Acknowledgement::of(frontier, Stamp::ZERO)
 }
 
 /// A change as the source sends it.

@@ -4,7 +4,7 @@
 //! result may be gone. So a shard also has its part if it has applied all that the same shard has in the commit's
 //! origin, and the part is not prepared there.
 //!
-//! Not here: when results are dropped (`tombolo-shard`), and the list (`tombolo_admin::region`).
+//! Not here: when results are dropped (`tombolo-upkeep`), and the list (`tombolo_admin::region`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

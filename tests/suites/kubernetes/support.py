@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 TOOLS = Path(os.environ["TOOLS"])
 PROGRAM = os.environ["TOMBOLO_BIN"]
 PATIENCE_SECONDS = 240

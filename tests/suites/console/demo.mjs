@@ -8,9 +8,9 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { fileURLToPath } from 'node:url';
 import { promisify } from 'node:util';
 
-export const PROGRAM = process.env.TOMBOLO_BIN ?? fileURLToPath(new URL('../../target/debug/tombolo', import.meta.url));
+export const PROGRAM = process.env.TOMBOLO_BIN ?? fileURLToPath(new URL('../../../target/debug/tombolo', import.meta.url));
 
-const WITH_PORTS = fileURLToPath(new URL('../../scripts/lib/with-ports', import.meta.url));
+const WITH_PORTS = fileURLToPath(new URL('../../../scripts/lib/with-ports', import.meta.url));
 
 /** The demo that the test files of a process share. */
 export const SHARED = ['--regions', 'us,eu,ap', '--nodes', '1', '--shards', '2', '--latency', '10ms'];

@@ -7,7 +7,7 @@ from pathlib import Path
 from brokers import JARS, JAVA, PLAIN, WORKER, events
 from harness import TOMBOLO, WORK, file, process, run, sink, wait_until
 
-GUIDE = Path(__file__).parents[2] / "docs/develop/sinks.md"
+GUIDE = Path(__file__).parents[3] / "docs/develop/sinks.md"
 
 
 def properties(name, *lines):

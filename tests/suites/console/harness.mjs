@@ -18,7 +18,7 @@ import { Demo, PATIENCE, SHARED } from './demo.mjs';
 
 export { Demo, eventually } from './demo.mjs';
 
-export const SOURCE = fileURLToPath(new URL('../../src/http/console/', import.meta.url));
+export const SOURCE = fileURLToPath(new URL('../../../src/http/console/', import.meta.url));
 
 /** The browser's message about a node that does not answer, directly or through a proxy. */
 const UNREACHABLE = /^Failed to load resource: (net::ERR_|.* status of 502)/;

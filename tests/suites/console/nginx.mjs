@@ -8,7 +8,7 @@ import { fileURLToPath } from 'node:url';
 
 import { eventually } from './demo.mjs';
 
-const MANUAL = readFileSync(new URL('../../docs/operate/proxy.md', import.meta.url), 'utf8');
+const MANUAL = readFileSync(new URL('../../../docs/operate/proxy.md', import.meta.url), 'utf8');
 
 /** A configuration of the manual, with the test's own addresses and files. @param {number} index @param {Record<string, string>} own */
 export function recipe(index, own) {
@@ -33,7 +33,7 @@ export function background(program, args) {
 
 /** Holds 99 ports from `first` on. */
 export async function lockPorts() {
-  const script = fileURLToPath(new URL('../../scripts/lib/with-ports', import.meta.url));
+  const script = fileURLToPath(new URL('../../../scripts/lib/with-ports', import.meta.url));
   const { child, stop } = background(script, ['sh', '-c', 'echo "$TOMBOLO_BASE_PORT"; exec cat']);
   return { first: Number(`${await once(child.stdout, 'data')}`), stop };
 }

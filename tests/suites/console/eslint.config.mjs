@@ -22,5 +22,5 @@ export default [
   },
   { files: ['**/*.mjs'], languageOptions: { globals: globals.node } },
   // Tests also contain functions that run in the page.
-  { files: ['tests/{console,site}/**/*.mjs'], languageOptions: { globals: globals.browser } },
+  { files: ['tests/suites/{console,site}/**/*.mjs'], languageOptions: { globals: globals.browser } },
 ];

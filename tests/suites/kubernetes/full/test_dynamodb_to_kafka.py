@@ -71,7 +71,7 @@ def test_an_export_that_one_region_loads_is_in_the_topic_that_the_other_feeds(ne
         return json.loads(reader.run("tombolo sink status --context eu"))
 
     log = tmp_path / "kafka.log"
-    with background(log, ROOT / "tests/kafka/broker", tmp_path / "kafka", BROKER.split(":")[1]) as broker_runs:
+    with background(log, ROOT / "tests/suites/kafka/broker", tmp_path / "kafka", BROKER.split(":")[1]) as broker_runs:
         wait_until("Kafka runs", lambda: broker_runs() and "Kafka Server started" in log.read_text())
         topic("create")
         command = ["bash", "-c", f"exec {sink} {in_eu}"]

@@ -12,7 +12,7 @@ from py4j.protocol import Py4JJavaError
 
 from record import Event, record
 
-PAGE = Path(__file__).parents[2] / "docs/develop/flink.md"
+PAGE = Path(__file__).parents[3] / "docs/develop/flink.md"
 SETTINGS = {
     "parallelism.default": "1",
     "jobmanager.bind-host": "127.0.0.1",

@@ -103,7 +103,7 @@ test('the console explains every stage of the manual', () => {
   const names = (file, pattern) => [...readFileSync(SOURCE + file, 'utf8').matchAll(pattern)].map((it) => it[1]);
   const explained = names('pages/slow-requests.js', /^ {2}(\w+): '/gm);
   assert(explained.includes('raft_sync'));
-  assert.deepEqual(explained, names('../../../docs/reference/tracing.md', /^\| `(\w+)` \|/gm));
+  assert.deepEqual(explained, names('../../../../docs/reference/tracing.md', /^\| `(\w+)` \|/gm));
 });
 
 test('events arrive without a reload, and can be filtered and paged', async (t) => {

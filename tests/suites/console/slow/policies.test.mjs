@@ -8,7 +8,7 @@ import { test } from 'node:test';
 import { apart, button, group, keys, link, runShown } from '../data-support.mjs';
 import { accessible, open, sharedDemo, shows } from '../harness.mjs';
 
-const LONGEST = readFileSync(new URL('../../../examples/merge/longest.wat', import.meta.url));
+const LONGEST = readFileSync(new URL('../../../../examples/merge/longest.wat', import.meta.url));
 
 function file(t, content) {
   const directory = mkdtempSync(join(tmpdir(), 'tombolo-console-'));

@@ -18,7 +18,7 @@ from tombolo_api.api.namespace_service import create_namespace
 from tombolo_api.types import File
 
 URL = os.environ["TOMBOLO_URL"]
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 client = Client(URL, raise_on_unexpected_status=True)
 
 

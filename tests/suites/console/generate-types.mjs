@@ -45,7 +45,7 @@ function simplify(_, schema) {
   return schema;
 }
 
-const text = readFileSync(new URL('../../docs/reference/openapi.json', import.meta.url), 'utf8');
+const text = readFileSync(new URL('../../../docs/reference/openapi.json', import.meta.url), 'utf8');
 const { schemas } = JSON.parse(text, simplify).components;
 for (const [name, fields] of Object.entries(ALWAYS_SET)) {
   for (const field of fields) assert(schemas[name]?.properties[field], `the document has no ${name}.${field}`);
