@@ -18,7 +18,7 @@
 //! * Only shards with the same id exchange data (`split`).
 //! * Links never delay a local write: they only read committed data.
 //!
-//! Not here: applying changes (`tombolo_core::execute`), trimming (`tombolo_shard::Collector`).
+//! Not here: applying changes (`tombolo_core::execute`), trimming (`tombolo_upkeep::Collector`).
 
 use std::ops::RangeInclusive;
 

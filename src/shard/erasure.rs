@@ -1,6 +1,6 @@
 //! Deletes the records of keys that are erased ([`tombolo_core::erasure`]), and reads how far the shard is.
 //!
-//! Not here: the later steps (`collect/erasure`).
+//! Not here: the later steps (`tombolo-upkeep`).
 
 mod later;
 

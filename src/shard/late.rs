@@ -1,7 +1,7 @@
 //! Finds and keeps the late writes of a namespace ([`tombolo_core::late`]). The functions that are not
 //! asynchronous block on the disk.
 //!
-//! Not here: when they are kept and dropped (`collect/late`), and their list (`tombolo-service`).
+//! Not here: when they are kept and dropped (`tombolo-upkeep`), and their list (`tombolo-service`).
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! What a shard contributes to settling conflicts with a merge function.
 //!
-//! Not here: running the function (`tombolo-service`), and conflicts without one (`collect`).
+//! Not here: running the function (`tombolo-service`), and conflicts without one (`tombolo-upkeep`).
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Confirms the pending restocks of bounded counters. Only the leader knows what the others have applied.
 //!
 //! Not here: the rules ([`tombolo_core::bounded::restock`]), and the search for restocks that no request
-//! waits for (`collect`).
+//! waits for (`tombolo-upkeep`).
 
 use bytes::Bytes;
 use tokio::time::Instant;

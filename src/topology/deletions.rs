@@ -1,6 +1,6 @@
 //! Deleted namespaces, and the regions' proofs that they have erased them.
 //!
-//! Not here: erasing (`collect/deleted`), and asking for and publishing a proof (`tombolo-control`).
+//! Not here: erasing (`tombolo-upkeep`), and asking for and publishing a proof (`tombolo-control`).
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! All regions and their links: executes the steps of a history, heals all faults, and checks the
 //! invariants.
 //!
-//! The methods replace the tasks of `tombolo-replication` and `tombolo-shard`. A step that the
+//! The methods replace the tasks of `tombolo-replication`, `tombolo-shard` and `tombolo-upkeep`. A step that the
 //! server would reject has no effect here.
 //!
 //! This file has the steps, the regions' Raft logs, and the checks after each step.

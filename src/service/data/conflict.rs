@@ -9,7 +9,7 @@
 //!   pages appears before the first page, never between two.
 //!
 //! Not here: adding entries to the ledger (`tombolo_core::execute`), and removing them
-//! (`tombolo_shard::Collector`).
+//! (`tombolo_upkeep::Collector`).
 
 mod late;
 mod ledger;

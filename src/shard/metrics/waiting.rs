@@ -1,5 +1,4 @@
-//! The metrics of data that waits for other regions: writes at risk. Also
-//! the memberships, which decide for whom it waits.
+//! The metrics of writes at risk, and of the memberships that decide for whom they wait.
 
 use std::{collections::BTreeSet, fmt};
 

@@ -8,7 +8,7 @@
 //! * partly received Raft snapshots;
 //! * the temporary files of a renewal and of a split.
 //!
-//! Not here: when to purge, and the Raft log (`tombolo-control`); copies of the whole store (`copy`,
+//! Not here: when to purge, and the Raft log (`tombolo-upkeep`); copies of the whole store (`copy`,
 //! `damage`).
 
 mod notes;

@@ -65,7 +65,7 @@ impl Purges {
         let view = self.shards.topology().policies.current();
         let is_leader = self.shards.catalog_shard().is_leader();
         // Otherwise, old reports could later replace those that another leader has published.
-        let wanted = view.erased.keys().copied().filter(|_| is_leader).collect();
+        let wanted = view.erased.keys().copied().take_while(|_| is_leader).collect();
         let inbox = &mut self.erasures.lock().inbox;
         inbox.want(&wanted);
         inbox.next_to_ask(node)

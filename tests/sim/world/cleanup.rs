@@ -1,4 +1,4 @@
-//! Trimming of change logs, and collection of tombstones and expired values, as in `tombolo-shard`.
+//! Trimming of change logs, and collection of tombstones and expired values, as in `tombolo-upkeep`.
 
 use bytes::Bytes;
 use tombolo_core::{
