@@ -23,7 +23,7 @@ use tombolo_core::{
     Actor, Member, MemberState, Members, NamespaceId, RegionId,
     catalog::Namespace,
     members::{CopySources, joins_beside},
-    policy::Stamp,
+    policy::{NamespacePolicy, Stamp},
 };
 
 pub(crate) use self::namespaces::Copies;
@@ -119,8 +119,12 @@ impl Puller {
             if is_complete || is_locked || self.shard.policy(id).is_some() {
                 return Ok::<_, PullError>(false);
             }
-            Ok(contact.policies.get(&id).is_some_and(|it| it.stamp != Stamp::ZERO)
-                || !self.seed_namespace(address, contact.handshake.peer, namespace).await?)
+            if contact.policies.get(&id).is_some_and(|it| it.stamp != Stamp::ZERO) {
+                return Ok(true);
+            }
+            let source = contact.handshake.peer;
+            Ok(!self.seed_namespace(address, source, Arc::clone(&namespace)).await?
+                && !self.postpone_if_frozen(address, &namespace).await?)
         };
         let (mut waiting, mut running, mut lacks_policy) =
             (namespaces.into_iter(), FuturesUnordered::new(), false);
@@ -131,6 +135,25 @@ impl Puller {
             let Some(seeded) = running.next().await else { return Ok(lacks_policy) };
             lacks_policy |= seeded?;
         }
+    }
+
+    /// Records version 0 for a namespace that the peer's own recovery has frozen under that version. The peer waits
+    /// for a copy from this region, so this region must become active first. Returns whether it is frozen.
+    async fn postpone_if_frozen(
+        &self,
+        address: &str,
+        namespace: &Namespace,
+    ) -> Result<bool, PullError> {
+        let contact = self.contact(address).await?;
+        let is_frozen = contact.policies.get(&namespace.id).is_some_and(|theirs| {
+            theirs.stamp == Stamp::ZERO && !theirs.is_holding && theirs.created == namespace.created
+        });
+        if is_frozen {
+            let deadline = Instant::now() + INGEST_TIMEOUT;
+            let initial = NamespacePolicy::initial(namespace);
+            self.shard.policies().record_policy(initial, false, deadline).await?;
+        }
+        Ok(is_frozen)
     }
 
     /// Whether this is the catalog's shard, and a policy requires encryption that the region lacks.

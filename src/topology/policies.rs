@@ -60,6 +60,8 @@ pub struct PolicyView {
     pub namespaces: SharedMap<NamespaceId, Arc<CatalogPolicy>>,
     /// The deleted namespaces for which the regions publish proofs.
     pub deleted: SharedMap<NamespaceId, DeletedNamespace>,
+    /// The regions' progress with namespaces that have no policy. A recovery can freeze these under version 0.
+    pub without_policy: SharedMap<NamespaceId, Arc<BTreeMap<RegionId, Progress>>>,
     /// The namespaces, deleted or not, whose progress in this region lists the erasures of its nodes.
     pub erased: SharedMap<NamespaceId, ()>,
     /// The namespaces, deleted or not, with erasures of keys.
@@ -74,9 +76,17 @@ pub struct PolicyView {
 impl PolicyView {
     /// What a region has published on a namespace, which may be deleted.
     pub fn progress(&self, namespace: NamespaceId, region: RegionId) -> Option<&Progress> {
+        match self.deleted.get(&namespace) {
+            Some(deleted) => deleted.progress.get(&region),
+            None => self.live_progress(namespace)?.get(&region),
+        }
+    }
+
+    /// What the regions have published on a namespace that is not deleted.
+    pub fn live_progress(&self, namespace: NamespaceId) -> Option<&BTreeMap<RegionId, Progress>> {
         match self.namespaces.get(&namespace) {
-            Some(listed) => listed.progress.get(&region),
-            None => self.deleted.get(&namespace)?.progress.get(&region),
+            Some(listed) => Some(&listed.progress),
+            None => self.without_policy.get(&namespace).map(Arc::as_ref),
         }
     }
 }

@@ -83,6 +83,39 @@ async fn a_former_home_on_an_old_image_serves_no_shard_until_it_is_recovered() {
     world.stop().await;
 }
 
+/// The recovery of us freezes the namespace under version 0, because eu does not know it. The first
+/// round begins with that version only in us, and the second round with it in ap, too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_regions_recover_at_once_with_a_namespace_that_a_recovery_has_frozen() {
+    let world = World::start_with(&[("us", 1), ("eu", 1), ("ap", 1)], |_| {}).await;
+    let [us, eu, ap] = ["us", "eu", "ap"].map(|region| world.client(region));
+    world.cut_off("us");
+    us.admin().create_namespace(NAME, pb::Rule::Lww).await.unwrap();
+    for key in keys() {
+        us.namespace(NAME).put(key, "kept").await.unwrap();
+    }
+    for _ in 0..2 {
+        world.cut_off("eu");
+        for region in ["us", "ap"] {
+            eu.admin().recover_region(region).await.unwrap();
+        }
+        world.cluster.nodes[1].wait_for_passes("membership", 1).await;
+        world.heal();
+        for region in ["us", "ap"] {
+            wait_for_membership(&eu, region, Membership::Active).await;
+        }
+        for (client, key) in [&us, &ap].into_iter().flat_map(|it| keys().map(|key| (it, key))) {
+            wait_until("the region serves the namespace", async || {
+                client.namespace(NAME).get(key.clone()).await.is_ok()
+            })
+            .await;
+            let read = client.namespace(NAME).get(key).await.unwrap();
+            assert_eq!(read.value().unwrap(), "kept");
+        }
+    }
+    world.stop().await;
+}
+
 /// Nothing is lost, so it has not regressed. The catalog arrives a round trip after the handshake.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_home_that_was_replaced_while_it_was_down_learns_that_before_it_writes() {

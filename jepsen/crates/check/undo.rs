@@ -135,6 +135,8 @@ struct Checker {
     /// By table, a time whose acknowledged writes every region has, because an undo has waited for them.
     settled_ms: BTreeMap<Table, u64>,
     clock_error_ms: u64,
+    /// When a clock first went wrong. Earlier writes have true times.
+    wrong_since_ms: Option<u64>,
     may_have_gap: bool,
     /// The jobs whose writes a read has shown, and those of them that a later read had to lack.
     seen: BTreeSet<u64>,
@@ -221,7 +223,10 @@ impl Checker {
             UndoEvent::ErasureFinished => {
                 self.erasures.last_mut().into_iter().for_each(|it| it.finished_ms = Some(ms));
             }
-            UndoEvent::WrongClock(error_ms) => self.clock_error_ms += error_ms,
+            UndoEvent::WrongClock(error_ms) => {
+                self.clock_error_ms += error_ms;
+                self.wrong_since_ms.get_or_insert(ms);
+            }
             UndoEvent::MayHaveGap(_) => self.may_have_gap = true,
             UndoEvent::Count(statistic) => report.count(&statistic),
             UndoEvent::UndoRefused(text) => self.refuse("refused_undos", &text, ms, report),
@@ -281,6 +286,10 @@ impl Checker {
         let visible_ms = match read.view {
             View::Region { name, .. } if *name != write.region => {
                 self.settled_ms.get(&read.table).map_or(0, |&ms| ms.min(read.from_ms))
+            }
+            View::Restored { at_ms, .. } => {
+                let exact_ms = self.wrong_since_ms.unwrap_or(0);
+                read.from_ms.max(exact_ms.min(at_ms.saturating_sub(ROUNDING_MS)))
             }
             _ => read.from_ms,
         };

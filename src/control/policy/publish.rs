@@ -33,8 +33,9 @@ impl PolicyRollout {
         }
         let (mut entries, mut bytes) = (Vec::new(), 0);
         let view = topology.policies.current();
-        let mut unsettled: BTreeSet<_> = namespaces.iter().chain(reports.keys()).copied().collect();
+        let mut unsettled = namespaces.clone();
         unsettled.retain(|id| view.namespaces.contains_key(id) || view.deleted.contains_key(id));
+        unsettled.extend(reports.keys());
         for namespace in unsettled.clone() {
             if let Some(listed) = view.namespaces.get(&namespace) {
                 entries.extend(self.signed_again(listed));

@@ -17,7 +17,7 @@ use tokio::{sync::Notify, time::Instant};
 use tombolo_core::{
     MemberState, NamespaceId, ShardId,
     codec::{Codec, DecodeError, Reader, Writer},
-    policy::ShardProgress,
+    policy::{ShardProgress, Stage},
 };
 use tombolo_shard::Shard;
 
@@ -98,7 +98,17 @@ impl PolicyRollout {
             (self.shards.topology().policies.current(), self.shards.topology().region);
         let (mut reports, mut bytes) = (Reports::new(), 0);
         let mut unsettled = namespaces.clone();
-        unsettled.retain(|id| view.namespaces.contains_key(id) || view.deleted.contains_key(id));
+        // Regions that both wait for the data of version 0 must know that, as with a policy.
+        let awaits_data = |id: NamespaceId| {
+            let mut stages = sources.iter().map(|shard| shard.policies().stage_of(id));
+            stages.any(|stage| matches!(stage, Stage::Seeding | Stage::Returning))
+        };
+        unsettled.retain(|&id| {
+            view.namespaces.contains_key(&id)
+                || view.deleted.contains_key(&id)
+                || view.progress(id, region).is_some()
+                || awaits_data(id)
+        });
         for namespace in unsettled.clone() {
             // Asked first, so that a step which is taken meanwhile is reported.
             let is_done = sources.iter().all(|shard| match view.deleted.contains_key(&namespace) {
@@ -139,10 +149,7 @@ impl PolicyRollout {
 
 #[cfg(test)]
 mod tests {
-    use tombolo_core::{
-        VersionVector,
-        policy::{Stage, Stamp},
-    };
+    use tombolo_core::{VersionVector, policy::Stamp};
 
     use super::*;
 

@@ -49,7 +49,7 @@ pub(crate) struct Contact {
 pub(crate) struct PeerPolicy {
     pub(crate) stamp: Stamp,
     pub(crate) is_holding: bool,
-    pub(super) created: HybridTime,
+    pub(crate) created: HybridTime,
 }
 
 impl Contact {

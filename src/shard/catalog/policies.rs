@@ -47,6 +47,7 @@ pub(super) fn reload(
     for &id in scope.into_iter().flatten() {
         view.namespaces.set(id, None);
         view.deleted.set(id, None);
+        view.without_policy.set(id, None);
         view.erased.set(id, None);
         view.created.set(id, None);
         view.key_erasures.set(id, None);
@@ -91,6 +92,9 @@ pub(super) fn reload(
             view.deleted
                 .set(id, Some(DeletedNamespace { deletion, progress, required_encryption }));
         }
+    }
+    for (id, progress) in progress {
+        view.without_policy.set(id, Some(Arc::new(progress)));
     }
     let differs = match scope {
         Some(ids) => !ids.is_empty() || view.labels != before.labels,

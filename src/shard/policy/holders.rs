@@ -38,7 +38,7 @@ impl Holders<'_> {
         if self.shard.is_sealed() {
             return None;
         }
-        let listed = self.shard.topology().policies.of(namespace);
+        let view = self.shard.topology().policies.current();
         let standing = Standing {
             tree: self.shard.topology().tree(),
             shard: self.shard.id(),
@@ -47,7 +47,7 @@ impl Holders<'_> {
             members: &members,
             closed: &closed,
             others: &self.known_regions(&members),
-            progress: listed.as_ref().map_or(&NONE, |listed| &listed.progress),
+            progress: view.live_progress(namespace).unwrap_or(&NONE),
         };
         Some(read(&standing, index))
     }

@@ -172,6 +172,9 @@ fn a_restore_has_exactly_the_writes_until_its_time() {
     assert_eq!(story.read(view.clone(), &[1]).findings(), [LostAdd]);
     assert_eq!(story.read(view.clone(), &[1, 2, 3]).findings(), [ThinAir]);
 
+    let jumped = story.clone().then([WrongClock(3_600_000)]);
+    assert_eq!(jumped.read(view.clone(), &[1]).findings(), [LostAdd], "it preceded the jump");
+
     let blurred = story.then([WrongClock(STEP_MS)]);
     assert_eq!(blurred.read(view.clone(), &[1, 2, 3]).findings(), []);
     let contents = [("a".into(), [1, 2, 3].into()), ("b".into(), [1, 2].into())].into();

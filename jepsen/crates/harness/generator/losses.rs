@@ -125,7 +125,12 @@ impl Actor<'_> {
             let line = format!("ctl region {verb} {region}");
             actor.blunder(Mistake::WrongRegion, region, &line).await;
             actor.blunder(Mistake::Repeats, here, &line).await;
-            actor.attempt(To::Region(here), &format!("{line} --wait")).await?;
+            let begun = stage.losses.begun.get();
+            let result = actor.attempt(To::Region(here), &format!("{line} --wait")).await;
+            if result.as_ref().is_err_and(|error| error.to_string().contains("REGION_SEEDING")) {
+                actor.continue_alone(region, begun).await?;
+            }
+            result?;
             stage.recorder.record_fault("succeeded", json!([here, line]));
             anyhow::Ok(ended)
         };
@@ -154,6 +159,27 @@ impl Actor<'_> {
             .await;
         }
         self.until(async |actor| actor.review(region).await).await;
+    }
+
+    /// Follows the runbook for a cluster without a working region: a mistake has begun the recovery of the only healthy
+    /// region, and the spare region cannot serve it. `begun` is the number of losses before the operator noticed that.
+    async fn continue_alone(&mut self, spare: &str, begun: u32) -> anyhow::Result<()> {
+        let (losses, here) = (&self.stage.losses, &*self.node.region);
+        let _disks = losses.disks.lock().await;
+        let is_alone = self.cluster.plan.holders().len() == 1;
+        if !is_alone || !self.round.has(Mistake::SwappedRegions) || losses.begun.get() != begun {
+            return Ok(());
+        }
+        // The fence is a further loss for the other operators.
+        losses.begun.set(begun + 1);
+        let fence = format!("ctl region fence {spare} --accept outage,loss");
+        let mut result = self.attempt(To::Region(here), &fence).await;
+        if result.is_ok() {
+            let recover = format!("ctl region recover {here} --yes --wait");
+            result = self.attempt(To::Region(here), &recover).await;
+        }
+        losses.ended.set(losses.ended.get() + 1);
+        result.map(drop)
     }
 
     /// Records a region's reviews, and dismisses them, because a proof of erasure would wait for them.
