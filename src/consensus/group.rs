@@ -10,8 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -320,92 +320,70 @@ impl Group {
     pub(crate) async fn start(
         config: &ConsensusConfig,
         shard: ShardId,
-        node: Node,
+        shared: &Node,
     ) -> io::Result<Self> {
-        let Node {
-            log: node_log,
-            store,
-            reported,
-            promised,
-            transport,
-            batcher,
-            helpers,
-            failures,
-        } = node;
-        let (log, source) = (node_log.group(u64::from(shard.0)), store.clone());
+        let log = shared.log.group(u64::from(shard.0));
+        let source = shared.store.clone();
         let raft_config = Arc::new(config.raft(shard.0).map_err(io::Error::other)?);
         let data = run_blocking(move || source.shard(shard)).await?;
         children::make_durable(&log, &data).await?;
         let is_new_child = children::inherit_term(&log, &data)?;
         continue_from_data(&log, &data)?;
         let node = config.node_id;
-        let snapshots = Arc::new(SnapshotCache::new(shard, node.0));
-        let rebuild = Arc::new(Rebuild::new(config, &log, &data));
-        let machine = StateMachine::new(
-            log.clone(),
-            store,
-            data.clone(),
-            snapshots.clone(),
-            rebuild.clone(),
-            config.level,
-        );
+        let machine = StateMachine::new(config, log.clone(), data.clone());
         let timeout = config.raft.election_timeout_max;
-        let lease = config.raft.lease_reads.then(|| Arc::new(Lease::new(timeout)));
-        let announced = Arc::new(AtomicU64::new(0));
-        let commits = Arc::new(Commits::default());
-        let own_cores = Arc::new(OnceLock::new());
         let network = GroupNetwork {
-            cores: own_cores.clone(),
-            commits: commits.clone(),
+            cores: Arc::default(),
+            commits: Arc::default(),
             log: log.clone(),
-            lease: lease.clone(),
-            announced: announced.clone(),
-            transport: transport.clone(),
+            lease: config.raft.lease_reads.then(|| Arc::new(Lease::new(timeout))),
+            announced: Arc::default(),
+            transport: shared.transport.clone(),
         };
         let log_store = LogStore::new(log.clone(), data.clone(), machine.syncs.clone());
 
         let is_new = is_new_child || log.state().vote == Some(bootstrap::FIRST_VOTE);
         let may_have_promised = !Bug::ForgottenLease.is_on() && has_state(&log) && !is_new;
         let parts = Parts { node: node.0, config: raft_config, network, log: log_store, machine };
+        let network = parts.network.clone();
         let cores = Arc::new(Cores::start(parts).await?);
-        own_cores.get_or_init(|| Arc::downgrade(&cores));
+        network.cores.get_or_init(|| Arc::downgrade(&cores));
         let quarantine = Arc::new(Quarantine::default());
         if may_have_promised {
-            quarantine.start(promised);
+            quarantine.start(shared.promised);
         }
         let replica = Replica {
             healing: cores.machine().healing.clone(),
             checks: cores.machine().checks.clone(),
+            rebuild: cores.machine().rebuild.clone(),
+            snapshots: cores.machine().snapshots.clone(),
             cores,
             promise: config.raft.promise(),
             quarantine,
-            contact: Arc::new(LeaderContact::new(reported.of_group(log.id()))),
-            commits,
-            rebuild,
-            snapshots,
+            contact: Arc::new(LeaderContact::new(shared.reported.of_group(log.id()))),
+            commits: network.commits.clone(),
             incoming: Arc::default(),
             data,
             tasks: config.tasks.clone(),
-            helpers: helpers.group(),
+            helpers: shared.helpers.group(),
             installing: Arc::default(),
             log,
         };
-        let reads =
-            Reads::new(node.0, replica.clone(), transport.clone(), announced, lease, timeout);
+        let reads = Reads::new(node.0, replica.clone(), network, timeout);
         let (leading, leadership) = watch::channel(Leadership::default());
         let group = Self {
             inner: Arc::new(Inner {
                 shard,
                 node,
-                proposals: batcher.add(replica.cores.clone(), replica.log.max_entry_bytes()),
+                proposals: shared.batcher.add(replica.cores.clone(), replica.log.max_entry_bytes()),
                 reads: Arc::new(reads),
                 replica,
-                node_log,
-                transport,
+                node_log: shared.log.clone(),
+                transport: shared.transport.clone(),
                 leadership,
                 leader_changes: AtomicU64::new(0),
                 flushed_next: AtomicU64::new(0),
-                failures,
+                failures: shared.failures.clone(),
                 suppressed: AtomicBool::new(false),
                 change: Mutex::default(),
                 failure: Mutex::new(None),
@@ -485,11 +463,6 @@ impl Group {
         let metrics = self.raft_metrics();
         let members = [&metrics.membership_config, &metrics.committed_membership_config];
         members.into_iter().flat_map(|it| it.nodes()).map(|(node, _)| *node).collect()
-    }
-
-    /// Whether a node votes or learns, in the latest membership that this replica has.
-    pub fn has_member(&self, node: NodeId) -> bool {
-        self.latest_members().nodes().any(|(member, _)| *member == node.0)
     }
 
     /// Whether a node votes, in the latest membership that this replica has.
@@ -688,15 +661,6 @@ impl Group {
     /// Returns the branch of the entries that this replica proposes until it closes.
     pub fn branch(&self) -> u32 {
         self.inner.proposals.branch()
-    }
-
-    /// Rejects proposals until [`Self::accept_proposals`] is called; see [`crate::stuck`].
-    pub(crate) fn reject_proposals(&self) {
-        self.inner.proposals.reject(ProposeError::NotLeader { leader: None });
-    }
-
-    pub(crate) fn accept_proposals(&self) {
-        self.inner.proposals.accept();
     }
 
     /// Returns the maximum size of a command, in bytes.

@@ -230,8 +230,8 @@ impl Healer<'_> {
     }
 
     async fn replace_from(&self, node: u64) -> Result<(), Status> {
-        let (group, replica, store) =
-            (self.group, self.group.replica(), self.group.store().store());
+        let group = self.group;
+        let replica = group.replica();
         if !replica.incoming.release().await {
             return Err(Status::unavailable("the leader is sending a snapshot"));
         }
@@ -239,10 +239,9 @@ impl Healer<'_> {
             .data
             .applied()
             .ok_or_else(|| Status::internal("the replica has applied no entry"))?;
-        let (begins, mut partial) =
-            (log_id_from_position(applied), Partial::resume(&store, group.shard()).await?);
-        let copy =
-            group.transport().fetch_snapshot(node, group, &begins, &store, &mut partial).await?;
+        let begins = log_id_from_position(applied);
+        let mut partial = Partial::resume(&replica.data).await?;
+        let copy = group.transport().fetch_snapshot(node, group, &begins, &mut partial).await?;
         let (end, deadline) =
             (copy.position().map_or(0, |it| it.index), Instant::now() + LOG_TIMEOUT);
         let handed = loop {

@@ -34,7 +34,7 @@ use crate::group::{Failures, Group, Node};
 use crate::healing;
 use crate::holes;
 use crate::log_store::{continue_from, has_state, until_synced};
-use crate::network::client::{MESSAGE_BYTES_MAX, Timeouts, Transport};
+use crate::network::client::{MESSAGE_BYTES_MAX, Transport};
 use crate::network::identity::{Identities, IdentityError, Local};
 use crate::network::server::Server;
 use crate::network::snapshot::Receiver;
@@ -48,14 +48,10 @@ use crate::steward::Steward;
 use crate::stuck;
 use crate::types::{log_id_from_position, log_id_to_log, run_blocking};
 
-/// Timeout for a peer to receive one snapshot chunk.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between two comparisons of the connections with the region's nodes.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(500);
 /// Time limit for a peer's answer to a node that was removed.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for a peer to install a snapshot that it has received.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The reason the consensus layer or a group cannot start. All but the last need an operator.
 #[derive(Debug, thiserror::Error)]
@@ -133,7 +129,7 @@ impl Inner {
         if ShardTree::new(self.config.shard_count).position(shard).is_none() {
             return Err(StartError::Config(format!("there is no shard {shard}")));
         }
-        let group = Box::pin(Group::start(&self.config, shard, self.node.clone())).await;
+        let group = Box::pin(Group::start(&self.config, shard, &self.node)).await;
         let group = group.map_err(|problem| StartError::Group { shard, problem })?;
         let steward = Steward {
             group: group.clone(),
@@ -238,21 +234,8 @@ impl Consensus {
         let identities = Arc::new(identities.map_err(StartError::Identity)?);
         let promise = config.raft.promise();
         let promised = record_promise(&config.state_dir, promise).map_err(StartError::Promise)?;
-        let timeouts = Timeouts {
-            connect: config.raft.election_timeout_min,
-            append: (config.raft.election_timeout_max * 2).max(Duration::from_secs(2)),
-            heartbeat: config.raft.election_timeout_max,
-            chunk: CHUNK_TIMEOUT,
-            install: INSTALL_TIMEOUT,
-        };
         let others = config.peers.iter().filter(|peer| peer.node_id != config.node_id);
-        let transport = Arc::new(Transport::new(
-            identities,
-            Arc::default(),
-            timeouts,
-            config.snapshot_bytes_per_second,
-            helpers.clone(),
-        ));
+        let transport = Arc::new(Transport::new(&config, identities, helpers.clone()));
         let targets = others.map(|peer| config.target(peer.node_id, &peer.raft));
         transport
             .set_peers(targets, &BTreeSet::new())
@@ -300,14 +283,14 @@ impl Consensus {
             groups: groups.clone(),
             log: node.log.clone(),
             reported: node.reported.clone(),
-            receiver: Receiver::new(node.store.clone(), CHUNK_TIMEOUT),
+            receiver: Receiver::new(),
             failures: node.failures.clone(),
             has_new_directory: config.has_new_directory,
             has_joined: config.has_joined,
             is_unconfirmed: AtomicBool::new(config.is_new_region),
             logged_rejections: Mutex::default(),
         });
-        let rebuilder = Arc::new(Rebuilder::new(node.store.clone(), node.transport.clone()));
+        let rebuilder = Arc::new(Rebuilder::new());
         let ((changing, roster, fit), drivers) = (Default::default(), config.tasks.group());
         let inner =
             Inner { config, node, groups, changing, roster, rebuilder, fit, server, stop, drivers };

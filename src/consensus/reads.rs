@@ -37,7 +37,7 @@ use tombolo_core::NodeId;
 
 use crate::group::Replica;
 use crate::lease::Lease;
-use crate::network::client::Transport;
+use crate::network::client::{GroupNetwork, Transport};
 use crate::types::{LeaderId, StoredMembership, Vote};
 
 /// How long a leader waits for the voters that it needs, before it asks the others, too.
@@ -109,14 +109,8 @@ pub(crate) fn has_majority(members: &StoredMembership, condition: impl Fn(&u64) 
 }
 
 impl Reads {
-    pub(crate) fn new(
-        node: u64,
-        replica: Replica,
-        transport: Arc<Transport>,
-        announced: Arc<AtomicU64>,
-        lease: Option<Arc<Lease>>,
-        limit: Duration,
-    ) -> Self {
+    pub(crate) fn new(node: u64, replica: Replica, network: GroupNetwork, limit: Duration) -> Self {
+        let GroupNetwork { transport, announced, lease, .. } = network;
         let (confirmed_by, state) = (Mutex::default(), Mutex::default());
         Self { node, replica, transport, announced, lease, limit, confirmed_by, state }
     }

@@ -32,7 +32,6 @@ use tonic::Status;
 use crate::config::ConsensusConfig;
 use crate::dropped::{has_log, is_in_use};
 use crate::group::{Group, SILENCE_MAX};
-use crate::network::client::Transport;
 use crate::network::snapshot::{Partial, TRANSFERS_MAX, blocking};
 use crate::open_groups::OpenGroups;
 use crate::types::{
@@ -186,8 +185,6 @@ impl Problems {
 
 /// Restores the data of a node's replicas, a few at a time.
 pub(crate) struct Rebuilder {
-    store: Store,
-    transport: Arc<Transport>,
     salvaging: Mutex<()>,
     from_leaders: Semaphore,
     /// Groups without a leader do not wait for the others, because they may need this replica.
@@ -195,10 +192,10 @@ pub(crate) struct Rebuilder {
 }
 
 impl Rebuilder {
-    pub(crate) fn new(store: Store, transport: Arc<Transport>) -> Self {
+    pub(crate) fn new() -> Self {
         let (salvaging, without_leader) = Default::default();
         let from_leaders = Semaphore::new(TRANSFERS_MAX);
-        Self { store, transport, salvaging, from_leaders, without_leader }
+        Self { salvaging, from_leaders, without_leader }
     }
 
     /// Returns when the data of the replica is complete.
@@ -223,7 +220,7 @@ impl Rebuilder {
                     Err(status) => problems.report(&pass, group.shard(), None, status.message()),
                 }
             }
-            if !may_salvage && self.transport.nodes().is_empty() {
+            if !may_salvage && group.transport().nodes().is_empty() {
                 let problem = "they lack the data, and no other node is known; if the region has \
                                others and this does not end, restart this one with --join and the \
                                Raft address of another";
@@ -258,7 +255,7 @@ impl Rebuilder {
             return LOG_POLL_INTERVAL;
         }
         let _turn = self.without_leader.lock().await;
-        for node in self.transport.nodes() {
+        for node in group.transport().nodes() {
             match self.fetch(group, node).await {
                 Ok(()) => break,
                 Err(status) => problems.report(pass, shard, Some(node), status.message()),
@@ -271,7 +268,7 @@ impl Rebuilder {
     async fn salvage(&self, group: &Group) -> Result<bool, Status> {
         let _turn = self.salvaging.lock().await;
         let Some(last_purged) = group.rebuild().last_purged() else { return Ok(true) };
-        let (store, shard) = (self.store.clone(), group.shard());
+        let (store, shard) = (group.store().store(), group.shard());
         let Some(copy) = blocking(move || store.salvage(shard, last_purged.index)).await? else {
             return Ok(false);
         };
@@ -287,14 +284,10 @@ impl Rebuilder {
         if !group.replica().incoming.release().await {
             return Ok(());
         }
-        let mut partial = Partial::resume(&self.store, shard).await?;
+        let mut partial = Partial::resume(group.store()).await?;
         while let Some(last_purged) = group.rebuild().last_purged() {
             let before = partial.as_ref().map_or(0, Partial::next_chunk);
-            let fetched = self
-                .transport
-                .fetch_snapshot(node, group, &last_purged, &self.store, &mut partial)
-                .await;
-            match fetched {
+            match group.transport().fetch_snapshot(node, group, &last_purged, &mut partial).await {
                 Ok(copy) => {
                     install(group, copy).await?;
                     tracing::info!(%shard, node, "restored the shard's data from another node");

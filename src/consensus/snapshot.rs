@@ -14,7 +14,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
-use tombolo_core::ShardId;
 use tombolo_storage::{
     ReceivedSnapshot, ShardStore, SnapshotChunk, SnapshotExport, SnapshotTotals,
 };
@@ -107,8 +106,8 @@ impl Drop for Transfer {
 }
 
 /// Holds the snapshot that a group is sending.
+#[derive(Default)]
 pub(crate) struct SnapshotCache {
-    shard: ShardId,
     node: u64,
     is_closed: AtomicBool,
     is_withheld: Arc<AtomicBool>,
@@ -117,15 +116,8 @@ pub(crate) struct SnapshotCache {
 }
 
 impl SnapshotCache {
-    pub(crate) fn new(shard: ShardId, node: u64) -> Self {
-        Self {
-            shard,
-            node,
-            is_closed: AtomicBool::new(false),
-            is_withheld: Arc::default(),
-            current: Mutex::new(None),
-            transfers: Transfers::default(),
-        }
+    pub(crate) fn new(node: u64) -> Self {
+        Self { node, ..Self::default() }
     }
 
     /// While set, no transfer ends. A copy of data that is damaged or disputed could outvote a sound replica.
@@ -153,7 +145,7 @@ impl SnapshotCache {
             .last_log_id
             .as_ref()
             .map_or_else(|| "0".to_owned(), |at| format!("{}-{}", at.leader_id.term, at.index));
-        let id = format!("{}-{}-{position}-{:08x}", self.shard, self.node, rand::random::<u32>());
+        let id = format!("{}-{}-{position}-{:08x}", data.id(), self.node, rand::random::<u32>());
         let outgoing = Arc::new(Outgoing {
             id,
             meta,

@@ -27,9 +27,10 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapsh
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::watch;
 use tombolo_core::{Outcome, command::level_of_batch, level::outdated};
-use tombolo_storage::{ApplyEntry, ApplyPayload, ShardStore, Store};
+use tombolo_storage::{ApplyEntry, ApplyPayload, ShardStore};
 
 use crate::checks::Checks;
+use crate::config::ConsensusConfig;
 use crate::healing::Healing;
 use crate::log_store::until_synced;
 use crate::propose::{EntryTimes, Syncs};
@@ -54,10 +55,9 @@ pub(crate) type ShardSnapshot = openraft::alias::SnapshotOf<TypeConfig, Snapshot
 #[derive(Clone)]
 pub(crate) struct StateMachine {
     log: tombolo_raftlog::Group,
-    store: Store,
     data: ShardStore,
-    snapshots: Arc<SnapshotCache>,
-    rebuild: Arc<Rebuild>,
+    pub(crate) snapshots: Arc<SnapshotCache>,
+    pub(crate) rebuild: Arc<Rebuild>,
     /// Set when the group has loaded its state. Before that, openraft requests a snapshot to
     /// restore from, which a persistent state machine does not need.
     loaded: Arc<AtomicBool>,
@@ -72,25 +72,20 @@ pub(crate) struct StateMachine {
 
 impl StateMachine {
     pub(crate) fn new(
+        config: &ConsensusConfig,
         log: tombolo_raftlog::Group,
-        store: Store,
         data: ShardStore,
-        snapshots: Arc<SnapshotCache>,
-        rebuild: Arc<Rebuild>,
-        level: u32,
     ) -> Self {
-        let (loaded, syncs, healing, checks) = Default::default();
         Self {
+            snapshots: Arc::new(SnapshotCache::new(config.node_id.0)),
+            rebuild: Arc::new(Rebuild::new(config, &log, &data)),
             log,
-            store,
             data,
-            snapshots,
-            rebuild,
-            loaded,
-            level,
-            syncs,
-            healing,
-            checks,
+            loaded: Arc::default(),
+            level: config.level,
+            syncs: Arc::default(),
+            healing: Arc::default(),
+            checks: Arc::default(),
             _in_use: None,
         }
     }
@@ -266,11 +261,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> CompactionPoint {
-        CompactionPoint {
-            store: self.store.clone(),
-            data: self.data.clone(),
-            log: self.log.clone(),
-        }
+        CompactionPoint { data: self.data.clone(), log: self.log.clone() }
     }
 
     async fn install_snapshot(
@@ -320,7 +311,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 /// The store itself is the snapshot, so nothing is copied. The position is the last *flushed* one:
 /// entries that are only applied are in memory, and must be replayed from the log after a crash.
 pub(crate) struct CompactionPoint {
-    store: Store,
     data: ShardStore,
     log: tombolo_raftlog::Group,
 }
@@ -336,7 +326,7 @@ impl RaftSnapshotBuilder<TypeConfig> for CompactionPoint {
                 snapshot: SnapshotData::CompactionPoint,
             });
         }
-        let (store, shard) = (self.store.clone(), self.data.id());
+        let (store, shard) = (self.data.store(), self.data.id());
         let durable = run_blocking(move || store.durable_position(shard)).await?;
         let membership = self
             .data

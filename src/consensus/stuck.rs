@@ -19,6 +19,7 @@ use tombolo_tasks::Worker;
 use crate::balance::{FitNodes, transfer_leaders};
 use crate::group::{Failures, Group};
 use crate::open_groups::OpenGroups;
+use crate::propose::ProposeError;
 
 const CHECKS_PER_LEASE: u32 = 4;
 /// Consecutive checks that must find a leader stuck. A new leader has no responses yet.
@@ -60,11 +61,11 @@ pub(crate) async fn run(
             let is_stuck = is_leader && (disk_hangs || !group.has_quorum(lease));
             *stuck = if is_stuck { stuck.saturating_add(1) } else { 0 };
             match *stuck {
-                0 => group.accept_proposals(),
+                0 => group.proposals().accept(),
                 STUCK_CHECKS => {
                     let reason = if disk_hangs { "its disk hangs" } else { "no majority responds" };
                     tracing::warn!(shard = %group.shard(), reason, "this leader rejects proposals");
-                    group.reject_proposals();
+                    group.proposals().reject(ProposeError::NotLeader { leader: None });
                 }
                 _ => {}
             }

@@ -35,6 +35,7 @@ use tombolo_tasks::{RateLimiter, Tasks};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::config::ConsensusConfig;
 use crate::disk_full::Disks;
 use crate::lazy::Commits;
 use crate::lease::Lease;
@@ -44,7 +45,7 @@ use crate::network::appends::{
 use crate::network::faults::Faults;
 use crate::network::heartbeats::Unanswered;
 use crate::network::identity::{Identities, was_removed};
-use crate::network::snapshot::TRANSFERS_MAX;
+use crate::network::snapshot::{CHUNK_TIMEOUT, TRANSFERS_MAX};
 use crate::network::votes::{VoteProtocol, VoteStream};
 use crate::raft_core::Cores;
 use crate::snapshot::SnapshotData;
@@ -67,10 +68,6 @@ pub(crate) struct Timeouts {
     pub(crate) append: Duration,
     /// For a late answer to a heartbeat.
     pub(crate) heartbeat: Duration,
-    /// For the receiver of a snapshot to accept one chunk.
-    pub(crate) chunk: Duration,
-    /// For the receiver of a snapshot to install it.
-    pub(crate) install: Duration,
 }
 
 /// Where a peer is, and how to recognize it.
@@ -115,20 +112,19 @@ pub(crate) struct AppendsSent {
 }
 
 impl Transport {
-    pub(crate) fn new(
-        identities: Arc<Identities>,
-        faults: Arc<Faults>,
-        timeouts: Timeouts,
-        snapshot_bytes_per_second: u64,
-        tasks: Tasks,
-    ) -> Self {
+    pub(crate) fn new(config: &ConsensusConfig, identities: Arc<Identities>, tasks: Tasks) -> Self {
+        let timeouts = Timeouts {
+            connect: config.raft.election_timeout_min,
+            append: (config.raft.election_timeout_max * 2).max(Duration::from_secs(2)),
+            heartbeat: config.raft.election_timeout_max,
+        };
         Self {
             identities,
-            faults,
+            faults: Arc::default(),
             timeouts,
             snapshots: Arc::new(tokio::sync::Semaphore::new(TRANSFERS_MAX)),
             snapshot_limiter: RateLimiter::default(),
-            snapshot_bytes_per_second,
+            snapshot_bytes_per_second: config.snapshot_bytes_per_second,
             appends_sent: AppendsSent::default(),
             tasks,
             disks: RwLock::default(),
@@ -169,7 +165,7 @@ impl Transport {
         };
         let client = || config.open(address, security).map(client_of);
         // The receiver of a snapshot sends nothing while buffers on the way are emptied.
-        let silence_max = Some(self.timeouts.chunk);
+        let silence_max = Some(CHUNK_TIMEOUT);
         let (snapshot, snapshot_motion) =
             ChannelConfig { silence_max, ..config.for_slow_transfers() }
                 .open_counted(address, security, None)?;
@@ -651,8 +647,8 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        if self.heartbeats {
-            let connection: &'s Self = self;
+        let connection: &'s Self = self;
+        if connection.heartbeats {
             let answers = stream::unfold(Some(input), move |input| {
                 let option = option.clone();
                 async move {
@@ -665,7 +661,6 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             });
             return Box::pin(async move { Ok(answers.boxed()) });
         }
-        let connection: &'s Self = self;
         let session = Session::new(connection, input);
         let answers = stream::unfold(Some(session), move |session| {
             let option = option.clone();
@@ -705,9 +700,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         self.check_room()?;
         let SnapshotData::Outgoing(outgoing) = snapshot.snapshot else {
-            return Err(
-                RPCError::from(NetworkError::from_string("the snapshot cannot be sent")).into()
-            );
+            return Err(network("the snapshot cannot be sent").into());
         };
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),

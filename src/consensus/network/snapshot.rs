@@ -30,7 +30,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::ShardId;
 use tombolo_net::Motion;
 use tombolo_proto::internal::v1 as pb;
-use tombolo_storage::{ReceivedSnapshot, SnapshotInstall, SnapshotTotals, StorageError, Store};
+use tombolo_storage::{
+    ReceivedSnapshot, ShardStore, SnapshotInstall, SnapshotTotals, StorageError,
+};
 use tonic::{Status, Streaming};
 
 use crate::group::{Group, Replica};
@@ -49,6 +51,10 @@ const CHUNKS_BUFFERED: usize = 4;
 pub(crate) const TRANSFERS_MAX: usize = 2;
 /// Minimum interval between two warnings of the same kind.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
+/// Timeout for a peer to receive one chunk.
+pub(super) const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a peer to install a snapshot that it has received.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for an older transfer of the same group to end.
 const PREEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -66,7 +72,6 @@ impl Connection {
         let peer = self.transport.peer(self.target)?;
         let mut client = peer.snapshot.clone();
         let identity = self.transport.identity(self.target, &peer).await?;
-        let timeouts = self.transport.timeouts;
         let header = pb::SnapshotChunk {
             identity: Some(identity),
             group: self.log.id(),
@@ -80,9 +85,9 @@ impl Connection {
             vote: header.vote,
             meta: header.meta.clone(),
         };
-        let first = tokio::time::timeout(timeouts.chunk, client.begin_snapshot(begin))
+        let first = tokio::time::timeout(CHUNK_TIMEOUT, client.begin_snapshot(begin))
             .await
-            .map_err(|_| self.timeout(RPCTypes::InstallSnapshot, timeouts.chunk))?
+            .map_err(|_| self.timeout(RPCTypes::InstallSnapshot, CHUNK_TIMEOUT))?
             .map_err(|status| rpc_error(&status))?
             .into_inner()
             .next_chunk;
@@ -109,9 +114,9 @@ impl Connection {
             answer = &mut install => answer,
             sent = send => {
                 sent?;
-                peer.snapshot_motion.timeout(timeouts.install, install)
+                peer.snapshot_motion.timeout(INSTALL_TIMEOUT, install)
                     .await
-                    .ok_or_else(|| self.timeout(RPCTypes::InstallSnapshot, timeouts.install))?
+                    .ok_or_else(|| self.timeout(RPCTypes::InstallSnapshot, INSTALL_TIMEOUT))?
             }
         };
         let answer = answer.map_err(|status| rpc_error(&status))?.into_inner();
@@ -177,35 +182,30 @@ impl Transport {
         node: u64,
         group: &Group,
         last_purged: &LogId,
-        store: &Store,
         partial: &mut Option<Partial>,
     ) -> Result<ReceivedSnapshot, Status> {
         let unreachable = |error: RPCError<TypeConfig>| Status::unavailable(error.to_string());
         let peer = self.peer(node).map_err(unreachable)?;
-        let (shard, timeout) = (group.shard(), self.timeouts.chunk);
         let request = pb::FetchSnapshotRequest {
             identity: Some(self.identity(node, &peer).await.map_err(unreachable)?),
-            group: u64::from(shard.0),
+            group: u64::from(group.shard().0),
             begins: Some(log_id_to_wire(last_purged)),
             last: group.last_log_id().as_ref().map(log_id_to_wire),
             snapshot_id: partial.as_ref().map(|partial| partial.id.clone()).unwrap_or_default(),
             next_chunk: partial.as_ref().map_or(0, Partial::next_chunk),
         };
-        let (motion, timed_out) =
-            (&peer.snapshot_motion, || Status::deadline_exceeded("timeout of the next chunk"));
-        let answer = motion.timeout(timeout, peer.snapshot.clone().fetch_snapshot(request)).await;
-        let mut chunks = answer.ok_or_else(timed_out)??.into_inner();
+        let mut client = peer.snapshot.clone();
+        let answer = peer.snapshot_motion.timeout(CHUNK_TIMEOUT, client.fetch_snapshot(request));
+        let mut chunks = answer.await.ok_or_else(chunk_timed_out)??.into_inner();
         loop {
-            let chunk = motion.timeout(timeout, chunks.message()).await.ok_or_else(timed_out)??;
-            let chunk =
-                chunk.ok_or_else(|| Status::aborted("the transfer ended before its last chunk"))?;
+            let chunk = read_chunk(&mut chunks, &peer.snapshot_motion).await?;
             self.faults.check(node)?;
             if let Some(meta) = &chunk.meta
                 && partial.as_ref().is_none_or(|partial| partial.id != meta.snapshot_id)
             {
                 // Dropped before the new one is opened, because each shard has at most one.
                 *partial = None;
-                *partial = Some(Partial::begin(store, shard, meta).await?);
+                *partial = Some(Partial::begin(group.store(), meta).await?);
             }
             if let Some((partial, meta)) = partial.as_mut().zip(chunk.meta.as_ref()) {
                 partial.disk_bytes = meta.disk_bytes;
@@ -256,11 +256,10 @@ impl Transport {
             if self.faults.is_partitioned(target) {
                 return Err(unreachable("partitioned".to_owned()));
             }
-            let limit = self.timeouts.chunk;
             motion
-                .timeout(limit, chunks.send(chunk))
+                .timeout(CHUNK_TIMEOUT, chunks.send(chunk))
                 .await
-                .ok_or_else(|| self.timeout(target, RPCTypes::InstallSnapshot, limit))?
+                .ok_or_else(|| self.timeout(target, RPCTypes::InstallSnapshot, CHUNK_TIMEOUT))?
                 .map_err(|_| network("the receiver ended the transfer"))?;
             if last {
                 return Ok(());
@@ -269,7 +268,7 @@ impl Transport {
                 return Err(network("the transfer was interrupted"));
             }
             let pause = self.snapshot_limiter.pace(bytes, self.snapshot_bytes_per_second);
-            keep_alive(&chunks, number, self.timeouts.chunk / 3, pause).await;
+            keep_alive(&chunks, number, CHUNK_TIMEOUT / 3, pause).await;
             number += 1;
         }
     }
@@ -307,8 +306,10 @@ pub(crate) struct Partial {
 
 impl Partial {
     /// Prepares to receive a snapshot, or the rest of one, if the disk has enough space.
-    async fn begin(store: &Store, shard: ShardId, meta: &pb::SnapshotMeta) -> Result<Self, Status> {
-        let (store, meta) = (store.clone(), meta.clone());
+    async fn begin(data: &ShardStore, meta: &pb::SnapshotMeta) -> Result<Self, Status> {
+        let store = data.store();
+        let shard = data.id();
+        let meta = meta.clone();
         let begin = move || {
             let install = store.begin_install(shard, &meta.snapshot_id)?;
             if install.next_chunk() == 0 {
@@ -324,8 +325,9 @@ impl Partial {
     }
 
     /// Continues what an interrupted transfer has left on the disk, if anything.
-    pub(crate) async fn resume(store: &Store, shard: ShardId) -> Result<Option<Self>, Status> {
-        let store = store.clone();
+    pub(crate) async fn resume(data: &ShardStore) -> Result<Option<Self>, Status> {
+        let store = data.store();
+        let shard = data.id();
         blocking(move || {
             let Some(id) = store.partial_snapshot_id(shard) else { return Ok(None) };
             let install = store.begin_install(shard, &id)?;
@@ -385,20 +387,13 @@ impl Incoming {
 
 /// The receiving side, for all groups of a node.
 pub(crate) struct Receiver {
-    store: Store,
-    chunk_timeout: Duration,
     transfers: Arc<Semaphore>,
     warned: Mutex<Option<Instant>>,
 }
 
 impl Receiver {
-    pub(crate) fn new(store: Store, chunk_timeout: Duration) -> Self {
-        Self {
-            store,
-            chunk_timeout,
-            transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)),
-            warned: Mutex::default(),
-        }
+    pub(crate) fn new() -> Self {
+        Self { transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)), warned: Mutex::default() }
     }
 
     /// Preempts an older transfer of the group, and opens the partial snapshot.
@@ -408,7 +403,7 @@ impl Receiver {
         meta: &pb::SnapshotMeta,
     ) -> Result<(tokio::sync::OwnedMutexGuard<Option<Partial>>, watch::Receiver<u64>, u64), Status>
     {
-        let (incoming, shard) = (&replica.incoming, replica.data.id());
+        let incoming = &replica.incoming;
         let mut own_number = 0;
         incoming.latest.send_modify(|latest| {
             *latest += 1;
@@ -426,7 +421,7 @@ impl Receiver {
             *partial = None;
             // The allocator cancels a move that has no room to begin.
             let refused = CopyProgress { bytes: 0, total_bytes: meta.disk_bytes };
-            let begun = Partial::begin(&self.store, shard, meta).await;
+            let begun = Partial::begin(&replica.data, meta).await;
             *partial = Some(begun.inspect_err(|_| *incoming.progress.lock() = refused)?);
         }
         Ok((partial, incoming.latest.subscribe(), own_number))
@@ -497,7 +492,13 @@ impl Receiver {
                 Ok(partial)
             })
             .await?;
-            chunk = self.next_chunk(&mut chunks, motion, &mut latest, own_number).await?;
+            chunk = tokio::select! {
+                biased;
+                _ = latest.wait_for(|latest| *latest != own_number) => {
+                    return Err(Status::aborted("a newer transfer has started"));
+                }
+                next = read_chunk(&mut chunks, motion) => next?,
+            };
         };
 
         let Partial { install, .. } =
@@ -507,26 +508,20 @@ impl Receiver {
             Snapshot { meta: decoded, snapshot: SnapshotData::Incoming(Box::new(received)) };
         Ok((vote_from_wire(vote), snapshot))
     }
+}
 
-    async fn next_chunk(
-        &self,
-        chunks: &mut Streaming<pb::SnapshotChunk>,
-        motion: &Motion,
-        latest: &mut watch::Receiver<u64>,
-        own_number: u64,
-    ) -> Result<pb::SnapshotChunk, Status> {
-        tokio::select! {
-            biased;
-            _ = latest.wait_for(|latest| *latest != own_number) => {
-                Err(Status::aborted("a newer transfer has started"))
-            }
-            chunk = motion.timeout(self.chunk_timeout, chunks.message()) => {
-                chunk
-                    .ok_or_else(|| Status::deadline_exceeded("timeout of the next chunk"))??
-                    .ok_or_else(|| Status::aborted("the transfer ended before its last chunk"))
-            }
-        }
-    }
+/// Waits for the next chunk of a transfer that has not ended.
+async fn read_chunk(
+    chunks: &mut Streaming<pb::SnapshotChunk>,
+    motion: &Motion,
+) -> Result<pb::SnapshotChunk, Status> {
+    let chunk = motion.timeout(CHUNK_TIMEOUT, chunks.message()).await;
+    let chunk = chunk.ok_or_else(chunk_timed_out)??;
+    chunk.ok_or_else(|| Status::aborted("the transfer ended before its last chunk"))
+}
+
+fn chunk_timed_out() -> Status {
+    Status::deadline_exceeded("timeout of the next chunk")
 }
 
 pub(crate) async fn blocking<T, E>(

@@ -40,6 +40,7 @@ pub(super) struct Entry {
     pub(super) proposer: Arc<dyn Proposer>,
 }
 
+#[derive(Default)]
 pub(super) struct Queue {
     /// `None` when the group is gone.
     proposer: Option<Arc<dyn Proposer>>,
@@ -60,18 +61,7 @@ pub(super) struct Queue {
 
 impl Queue {
     pub(super) fn new(proposer: Arc<dyn Proposer>) -> Self {
-        Self {
-            proposer: Some(proposer),
-            branch: rand::random(),
-            commands: VecDeque::new(),
-            bytes: 0,
-            in_flight: 0,
-            is_submitting: false,
-            rejection: None,
-            proposed_entries: 0,
-            proposed_commands: 0,
-            dropped_commands: 0,
-        }
+        Self { proposer: Some(proposer), branch: rand::random(), ..Self::default() }
     }
 
     pub(super) fn len(&self) -> usize {
