@@ -64,9 +64,7 @@ impl LogErasure {
     /// Deletes or wipes the old spares, and returns whether all old files are gone. Blocks on disk I/O.
     pub fn finish(&self) -> Result<bool, LogError> {
         let Shared { dir, helper, queue, .. } = &*self.shared;
-        if let Some(refusal) = queue.refusal() {
-            return Err(refusal);
-        }
+        queue.check_open()?;
         let Some(&first) = self.started.get() else { return Ok(false) };
         // Segments are released oldest first.
         let last_old = segment::path_of(dir, first.saturating_sub(1));

@@ -144,15 +144,8 @@ impl<'a> Frame<'a> {
 
     pub(crate) fn vote(group: u64, vote: Vote) -> Self {
         let flags = if vote.committed { FLAG_SET } else { 0 };
-        Self {
-            kind: Kind::Vote,
-            flags,
-            group,
-            index: 0,
-            term: vote.term,
-            node: vote.node,
-            payload: &[],
-        }
+        let id = LogId { term: vote.term, node: vote.node, index: 0 };
+        Self { flags, ..Self::plain(Kind::Vote, group, id) }
     }
 
     /// `committed` is the present commit position of any group.

@@ -369,10 +369,7 @@ impl Group {
             let max = self.inner.max_groups;
             return Err(LogError::TooManyGroups { group: self.cell.id, max });
         }
-        match self.inner.shared.queue.refusal() {
-            Some(error) => Err(error),
-            None => Ok(()),
-        }
+        self.inner.shared.queue.check_open()
     }
 }
 

@@ -120,6 +120,16 @@ struct State {
     parked: bool,
 }
 
+impl State {
+    fn check_open(&self) -> Result<(), LogError> {
+        match &self.failed {
+            Some(reason) => Err(LogError::Failed { reason: reason.clone() }),
+            None if self.closing => Err(LogError::Closed),
+            None => Ok(()),
+        }
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Queue {
     state: Mutex<State>,
@@ -131,12 +141,7 @@ impl Queue {
     pub(crate) fn push(&self, job: Job) -> Result<(), LogError> {
         let urgent = job.is_urgent();
         let mut state = self.state.lock();
-        if let Some(reason) = &state.failed {
-            return Err(LogError::Failed { reason: reason.clone() });
-        }
-        if state.closing {
-            return Err(LogError::Closed);
-        }
+        state.check_open()?;
         let wake = (urgent && !state.urgent) || state.parked;
         state.urgent |= urgent;
         state.jobs.push_back(job);
@@ -147,13 +152,9 @@ impl Queue {
         Ok(())
     }
 
-    /// The error for new jobs, if the queue is closed or has failed.
-    pub(crate) fn refusal(&self) -> Option<LogError> {
-        let state = self.state.lock();
-        match &state.failed {
-            Some(reason) => Some(LogError::Failed { reason: reason.clone() }),
-            None => state.closing.then_some(LogError::Closed),
-        }
+    /// Fails with the error for new jobs, if the queue is closed or has failed.
+    pub(crate) fn check_open(&self) -> Result<(), LogError> {
+        self.state.lock().check_open()
     }
 
     pub(crate) fn failed(&self) -> Option<String> {

@@ -222,6 +222,11 @@ pub(crate) fn create_spare(path: &Path, capacity: u64) -> Result<(), LogError> {
     create_spare_in_steps(path, capacity, capacity, |_| {})
 }
 
+/// Opens an empty file for reading and writing. An existing file loses its content.
+pub(crate) fn create_file(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)
+}
+
 /// Like [`create_spare`], but syncs after every `step_bytes`. Between two steps, calls `pause` with
 /// the time that the last one took.
 pub(crate) fn create_spare_in_steps(
@@ -231,13 +236,7 @@ pub(crate) fn create_spare_in_steps(
     mut pause: impl FnMut(Duration),
 ) -> Result<(), LogError> {
     let temporary = path.with_extension("tmp");
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .open(&temporary)
-        .map_err(LogError::io("create segment", &temporary))?;
+    let file = create_file(&temporary).map_err(LogError::io("create segment", &temporary))?;
     let mut fill = || {
         let mut offset = 0;
         loop {

@@ -33,7 +33,7 @@ use crate::{
     LogError,
     doubt::Doubt,
     frame::{checksum, decode_summary, encode_summary, u32_at, u64_at},
-    segment::read_up_to,
+    segment::{create_file, read_up_to},
     types::{Identity, LogId, Mark, Vote},
 };
 
@@ -97,13 +97,7 @@ impl Watermark {
     pub(crate) fn create(dir: &Path) -> Result<Self, LogError> {
         let path = Self::path_in(dir);
         let temporary = path.with_extension("tmp");
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(&temporary)
-            .map_err(LogError::io("create", &temporary))?;
+        let file = create_file(&temporary).map_err(LogError::io("create", &temporary))?;
         let content = Content::default();
         write_slot(&file, 1, &content)
             .and_then(|()| write_slot(&file, 2, &content))

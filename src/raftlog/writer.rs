@@ -340,15 +340,7 @@ impl Writer {
             self.batch.checkpoint = true;
             for (group, state) in &self.states {
                 let payload = &state.encode();
-                let frame = Frame {
-                    kind: Kind::State,
-                    flags: 0,
-                    group: *group,
-                    index: 0,
-                    term: 0,
-                    node: 0,
-                    payload,
-                };
+                let frame = Frame { payload, ..Frame::optional(Kind::State, *group, None) };
                 frame::encode(&mut self.buf, self.head.salt, &frame);
                 self.batch.frames += 1;
             }
