@@ -25,6 +25,7 @@ use rocksdb::{DB, checkpoint::Checkpoint};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use tombolo_core::{Actor, ShardId, split::SHARD_IDS_MAX};
 use tombolo_encryption::Keyring;
+use tombolo_files::if_found;
 
 use crate::{
     ShardStore, StorageError, Store, StoreConfig,
@@ -131,12 +132,7 @@ impl Engine {
 pub(crate) fn clean_leftovers(files: &Files, dir: &Path) -> Result<(), StorageError> {
     for name in [UNFINISHED, UNFINISHED_PART] {
         let path = dir.join(name);
-        match files.remove_dir_all(&path) {
-            Err(source) if source.kind() != ErrorKind::NotFound => {
-                return Err(StorageError::io(path, source));
-            }
-            Ok(()) | Err(_) => {}
-        }
+        if_found(files.remove_dir_all(&path)).map_err(|source| StorageError::io(path, source))?;
     }
     Ok(())
 }
@@ -242,11 +238,6 @@ pub struct ReadOnlyStore {
 }
 
 impl ReadOnlyStore {
-    /// Returns the version of the store's format.
-    pub fn format_version(&self) -> u32 {
-        self.store.format_version()
-    }
-
     /// Returns the owner that has [claimed](Store::claim) the store.
     ///
     /// # Errors

@@ -57,12 +57,11 @@ impl Store {
     }
 
     fn tables(&self) -> Result<Tables, StorageError> {
-        let files = self.engine.db.live_files().map_err(|error| self.engine.error(None, &error))?;
         let numbered = |file: LiveFile| {
             let number = name_of(&file).strip_suffix(".sst")?.parse().ok()?;
             Some((number, file))
         };
-        Ok(files.into_iter().filter_map(numbered).collect())
+        Ok(self.table_files()?.into_iter().filter_map(numbered).collect())
     }
 
     fn set_age_cutoff(&self, fraction: f64) -> Result<(), StorageError> {

@@ -145,7 +145,7 @@ impl Store {
         Ok(self.join_near(&parts, gap_bytes))
     }
 
-    pub(super) fn table_files(&self) -> Result<Vec<LiveFile>, StorageError> {
+    pub(crate) fn table_files(&self) -> Result<Vec<LiveFile>, StorageError> {
         self.engine.db.live_files().map_err(|error| self.engine.error(None, &error))
     }
 
