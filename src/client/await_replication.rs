@@ -4,7 +4,6 @@ use crate::client::Plan;
 use crate::error::Result;
 use crate::keyspace::{CallOptions, call_options};
 use crate::regions::Purpose;
-use crate::retry::Safety;
 use crate::router::Target;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -53,12 +52,8 @@ impl IntoFuture for AwaitReplication {
         let Self { call, mut request } = self;
         Box::pin(async move {
             request.session_token = call.read_token()?;
-            let plan = Plan {
-                target: Target::AnyNode,
-                safety: Safety::Idempotent,
-                deadline: call.client.deadline(call.deadline),
-                may_wait: true,
-            };
+            let deadline = call.client.deadline(call.deadline);
+            let plan = Plan { may_wait: true, ..Plan::idempotent(Target::AnyNode, deadline) };
             let trip = call.trip(|| Purpose::Latest(Bytes::new())).without_keys();
             let reply = call
                 .client

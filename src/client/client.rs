@@ -73,6 +73,13 @@ pub(crate) struct Plan {
     pub(crate) may_wait: bool,
 }
 
+impl Plan {
+    /// For a call that is safe to repeat, and to which the server replies without waiting.
+    pub(crate) fn idempotent(target: Target, deadline: Duration) -> Self {
+        Self { target, safety: Safety::Idempotent, deadline, may_wait: false }
+    }
+}
+
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let ClientConfig { endpoints, regions, .. } = &*self.inner.config;

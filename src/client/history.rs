@@ -10,7 +10,6 @@ use crate::client::Plan;
 use crate::error::Result;
 use crate::keyspace::Keyspace;
 use crate::regions::{Purpose, Trip};
-use crate::retry::Safety;
 use crate::router::Target;
 use crate::types::IntoBytes;
 
@@ -97,7 +96,7 @@ impl History {
         let trip = Trip::new(client, &namespace.into(), deadline, purpose);
         let target = Target::HostOf(vec![self.key.clone()]);
         // The contacted node waits for the leader of the shard before it replies.
-        let plan = Plan { target, safety: Safety::Idempotent, deadline, may_wait: true };
+        let plan = Plan { may_wait: true, ..Plan::idempotent(target, deadline) };
         let call = client.call_on(trip, plan, request, |node, request| async move {
             let service = HistoryServiceClient::new(node.channel);
             service.max_decoding_message_size(bytes_max).get_history(request).await

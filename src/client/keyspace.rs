@@ -317,14 +317,12 @@ impl CallOptions {
         forget_namespace_ids: Vec<u32>,
         deadline: Duration,
     ) -> Result<Bytes> {
-        let (target, safety) = (Target::AnyNode, Safety::Idempotent);
-        let plan = Plan { target, safety, deadline, may_wait: false };
+        let plan = Plan::idempotent(Target::AnyNode, deadline);
         let session_tokens = vec![token.clone()];
         let request = v1::JoinSessionsRequest { session_tokens, forget_namespace_ids };
         let trip = self.trip(|| Purpose::Read).without_keys();
-        let reply = self.client.call_on(trip, plan, request, |node, request| {
-            let mut kv = node.kv();
-            async move { kv.join_sessions(request).await }
+        let reply = self.client.call_on(trip, plan, request, |node, request| async move {
+            node.kv().join_sessions(request).await
         });
         Ok(Box::pin(reply).await?.session_token)
     }
@@ -387,23 +385,23 @@ impl CallOptions {
     /// its acknowledgements are missing.
     pub(crate) async fn write<Q>(&self, plan: Plan, mut body: Q) -> Result<Q::Response>
     where
-        Q: KvRequest<Response: HasSessionToken> + HasSessionToken + WriteRequest,
+        Q: WriteRequest,
     {
         if let (Some(text), Some(key)) = (&self.idempotency_key, plan.target.key()) {
             body.set_request_id(request_id::from_text(&self.namespace, key, text)?);
         }
         let token = self.token();
-        *body.session_token() = token.clone();
+        body.set_session_token(token.clone());
         let trip = self.trip(|| Purpose::Write {
             key: plan.target.key().cloned().unwrap_or_default(),
             is_conditional: body.is_conditional(),
         });
         let trip = trip.with_id(body.id(), self.has_given_id);
         let mut result = self.client.call_kv(trip, plan, &body).await;
-        match (&mut result, &self.session) {
-            (Ok(reply), _) => self.observe(&token, reply.session_token()),
+        match (&result, &self.session) {
+            (Ok(reply), Some(session)) => session.observe(&token, Q::token_of(reply)),
             (Err(Error::Deadline { token, .. }), Some(session)) => session.add(token),
-            (Err(_), _) => {}
+            _ => {}
         }
         if self.is_in_doubt {
             result = result.map_err(Error::with_unknown_outcome);
@@ -412,16 +410,12 @@ impl CallOptions {
     }
 
     fn read_plan(&self, target: Target, consistency: ReadLevel, token: &Bytes) -> Plan {
-        Plan {
-            target,
-            safety: Safety::Idempotent,
-            deadline: self.client.deadline(self.deadline),
-            // The server waits until it has applied what the session has seen, or the home has.
-            may_wait: match consistency {
-                ReadLevel::Regional(level) => !token.is_empty() && level != Consistency::Local,
-                ReadLevel::Global => true,
-            },
-        }
+        // The server waits until it has applied what the session has seen, or the home has.
+        let may_wait = match consistency {
+            ReadLevel::Regional(level) => !token.is_empty() && level != Consistency::Local,
+            ReadLevel::Global => true,
+        };
+        Plan { may_wait, ..Plan::idempotent(target, self.client.deadline(self.deadline)) }
     }
 
     /// The choice of regions for a read of a key, or of the keys with this prefix.
@@ -434,13 +428,18 @@ impl CallOptions {
 }
 
 /// The request of a write.
-pub(crate) trait WriteRequest {
+pub(crate) trait WriteRequest: KvRequest {
     /// Whether it is applied only if checks hold.
     fn is_conditional(&self) -> bool;
 
     fn id(&self) -> Option<v1::RequestId>;
 
     fn set_request_id(&mut self, id: v1::RequestId);
+
+    fn set_session_token(&mut self, token: Bytes);
+
+    /// The session token in the reply.
+    fn token_of(reply: &Self::Response) -> &Bytes;
 }
 
 macro_rules! write_request {
@@ -457,27 +456,18 @@ macro_rules! write_request {
             fn set_request_id(&mut self, id: v1::RequestId) {
                 self.request_id = Some(id);
             }
-        }
-    )*};
-}
-write_request!(PutRequest, DeleteRequest, MutateRequest, CommitRequest if checks);
 
-/// A message with a session token.
-pub(crate) trait HasSessionToken {
-    fn session_token(&mut self) -> &mut Bytes;
-}
+            fn set_session_token(&mut self, token: Bytes) {
+                self.session_token = token;
+            }
 
-macro_rules! has_session_token {
-    ($($message:ident),*) => {$(
-        impl HasSessionToken for v1::$message {
-            fn session_token(&mut self) -> &mut Bytes {
-                &mut self.session_token
+            fn token_of(reply: &Self::Response) -> &Bytes {
+                &reply.session_token
             }
         }
     )*};
 }
-has_session_token!(PutRequest, DeleteRequest, MutateRequest, CommitRequest);
-has_session_token!(PutResponse, DeleteResponse, MutateResponse, CommitResponse);
+write_request!(PutRequest, DeleteRequest, MutateRequest, CommitRequest if checks);
 
 /// Linearizable and global reads go to the leader; any replica can serve the others.
 fn read_target(consistency: ReadLevel, key: &Bytes) -> Target {

@@ -18,11 +18,11 @@ mod placement;
 mod policies;
 mod trip;
 
-use crate::client::Client;
+use crate::client::{Client, Plan};
 use crate::config::ClientConfig;
 use crate::error::{Error, Result};
 use crate::keyspace::Keyspace;
-use crate::router::{Expected, Router};
+use crate::router::{Expected, Router, Target};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -248,4 +248,9 @@ impl Client {
         }
         Ok(member.client.clone())
     }
+}
+
+/// For a call to any node of the region that must end by `until`.
+fn plan(until: Instant) -> Plan {
+    Plan::idempotent(Target::AnyNode, until.saturating_duration_since(Instant::now()))
 }

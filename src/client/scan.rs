@@ -291,12 +291,8 @@ impl Cursor {
             element_token,
             ..Default::default()
         };
-        let plan = Plan {
-            target: Target::HostOf(vec![key.clone()]),
-            safety: Safety::Idempotent,
-            deadline: self.page_timeout,
-            may_wait: true,
-        };
+        let target = Target::HostOf(vec![key.clone()]);
+        let plan = Plan { may_wait: true, ..Plan::idempotent(target, self.page_timeout) };
         let trip = self.call.read_trip(self.consistency, &key);
         let reply = self.call.client.call_kv(trip, plan, &request).await;
         let reply = self.call.handle_lost_writes(&self.request.session_token, reply).await?;

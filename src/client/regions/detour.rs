@@ -10,10 +10,9 @@
 //!
 //! Not here: leaving a detour whose region has failed (`trip`).
 
-use crate::client::{Client, Plan, deadline_error};
+use super::plan;
+use crate::client::{Client, deadline_error};
 use crate::error::Result;
-use crate::retry::Safety;
-use crate::router::Target;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -174,9 +173,8 @@ impl Detour {
             let count = left.min(JOIN_COUNT);
             let session_tokens = self.state.lock().tokens[..count].to_vec();
             let request = v1::JoinSessionsRequest { session_tokens, ..Default::default() };
-            let reply = self.client.call(plan(until), request, |node, request| {
-                let mut kv = node.kv();
-                async move { kv.join_sessions(request).await }
+            let reply = self.client.call(plan(until), request, |node, request| async move {
+                node.kv().join_sessions(request).await
             });
             let joined = reply.await?.session_token;
             self.state.lock().tokens.splice(..count, [joined]);
@@ -192,15 +190,9 @@ impl Detour {
             session_token: token.clone(),
             regions: 0,
         };
-        let reply = self.client.call(plan(until), request, |node, request| {
-            let mut kv = node.kv();
-            async move { kv.await_replication(request).await }
+        let reply = self.client.call(plan(until), request, |node, request| async move {
+            node.kv().await_replication(request).await
         });
         Ok(reply.await?.regions)
     }
-}
-
-fn plan(until: Instant) -> Plan {
-    let deadline = until.saturating_duration_since(Instant::now());
-    Plan { target: Target::AnyNode, safety: Safety::Idempotent, deadline, may_wait: false }
 }

@@ -2,10 +2,9 @@
 //! namespace. It asks with a wait for no other region, which has no key, and needs neither a leader nor a
 //! further grant.
 
-use crate::client::{Client, Plan};
+use super::plan;
+use crate::client::Client;
 use crate::error::{Detail, Result};
-use crate::retry::Safety;
-use crate::router::Target;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,19 +53,13 @@ impl HolderCheck {
     }
 
     async fn ask(&self, until: Instant) -> Result<()> {
-        let deadline = until.saturating_duration_since(Instant::now());
-        let plan =
-            Plan { target: Target::AnyNode, safety: Safety::Idempotent, deadline, may_wait: false };
         let namespace = self.namespace.to_string();
         let request = v1::AwaitReplicationRequest { namespace, ..Default::default() };
-        let asked = self.client.call(plan, request, |node, request| {
-            let mut kv = node.kv();
-            async move {
-                match kv.await_replication(request).await {
-                    // Only a holder seeds, and its other shards may serve already.
-                    Err(status) if !has_reason(&status, &["REGION_SEEDING"]) => Err(status),
-                    Ok(_) | Err(_) => Ok(Response::new(())),
-                }
+        let asked = self.client.call(plan(until), request, |node, request| async move {
+            match node.kv().await_replication(request).await {
+                // Only a holder seeds, and its other shards may serve already.
+                Err(status) if !has_reason(&status, &["REGION_SEEDING"]) => Err(status),
+                Ok(_) | Err(_) => Ok(Response::new(())),
             }
         });
         asked.await
