@@ -8,7 +8,7 @@ use crate::io::Io;
 use crate::output::{Format, KeyEncoding, json, table};
 use bytes::Bytes;
 use futures::TryStreamExt;
-use serde::Serialize;
+use serde_json::json;
 use std::io::Write;
 use std::time::{Duration, Instant};
 use tombolo_client::{DeletePrefix, DeletePrefixOutcome, Keyspace};
@@ -37,12 +37,6 @@ pub struct ManyKeys {
     /// With --all and -n: do not ask on a terminal
     #[arg(short, long, requires = "namespace", conflicts_with = "prefix")]
     pub yes: bool,
-}
-
-#[derive(Serialize)]
-struct DeletedJson {
-    deleted: String,
-    kept: String,
 }
 
 pub(crate) async fn delete_prefix(args: &Delete, io: &mut Io) -> Result<Exit, Failure> {
@@ -119,7 +113,7 @@ async fn delete(
     let (deleted, kept) = (outcome.deleted.to_string(), outcome.kept.to_string());
     match connection.format(io) {
         format @ (Format::Json | Format::Jsonl) => {
-            json(&mut io.out, format, &DeletedJson { deleted, kept })?;
+            json(&mut io.out, format, &json!({ "deleted": deleted, "kept": kept }))?;
         }
         Format::Table => table(&mut io.out, ["DELETED", "KEPT"], [[deleted, kept]])?,
         Format::Raw => writeln!(io.out, "{deleted}")?,

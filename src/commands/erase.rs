@@ -65,10 +65,6 @@ pub struct Erase {
 }
 
 pub(crate) async fn erase(args: &Erase, io: &mut Io) -> Result<Exit, Failure> {
-    run(args, io).await.map(|()| Exit::Ok)
-}
-
-async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
     let (connection, encoding) = (&args.connection, args.connection.key_encoding);
     let selection = match (&args.key, encoding.parse_optional(args.prefix.as_deref())?) {
         (Some(key), _) => Selection::Key(encoding.parse(key)?),
@@ -83,11 +79,8 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
     let (client, keys) = connection.connect(io, Some(CALL_TIMEOUT)).await?;
     let (admin, namespace) = (client.admin(), keys.name());
     if args.list {
-        return Ok(show::list(
-            &admin.erasures(namespace).await?,
-            connection.format(io),
-            &mut io.out,
-        )?);
+        show::list(&admin.erasures(namespace).await?, connection.format(io), &mut io.out)?;
+        return Ok(Exit::Ok);
     }
     let copies = copies_of(&admin, namespace).await?;
     if let Selection::Prefix(prefix) = &selection {
@@ -98,7 +91,7 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
                 let deletion = client.namespace(copy).delete_prefix(prefix.clone());
                 delete_prefix::list(deletion, connection, io).await?;
             }
-            return Ok(());
+            return Ok(Exit::Ok);
         }
         let prefix = encoding.show(prefix);
         let in_copies =
@@ -136,7 +129,7 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
     };
     show::status(&status, connection.format(io), io)?;
     if args.no_wait {
-        return Ok(());
+        return Ok(Exit::Ok);
     }
     verdict(&status, &id, namespace)?;
     for (copy, id) in in_copies {
@@ -146,7 +139,7 @@ async fn run(args: &Erase, io: &mut Io) -> Result<(), Failure> {
         }
         verdict(&status, &id, &copy)?;
     }
-    Ok(())
+    Ok(Exit::Ok)
 }
 
 /// Fails unless the keys have left all regions.

@@ -236,18 +236,7 @@ impl Failure {
             // The reason has its own JSON field.
             Self::OutcomeUnknown { error, .. } | Self::Remote(error) => message_of(error),
             Self::Client { place, error } => format!("{place}: {}", message_of(error)),
-            Self::Usage(_)
-            | Self::Absent(_)
-            | Self::CheckFailed(_)
-            | Self::Conflict { .. }
-            | Self::Unhealthy
-            | Self::Unsafe(_)
-            | Self::Interrupted(_)
-            | Self::SessionNotSaved(_)
-            | Self::Unreachable(_)
-            | Self::Denied(_)
-            | Self::PipeClosed
-            | Self::Other(_) => self.to_string(),
+            _ => self.to_string(),
         };
         let message = message + &self.directions();
         Report { code, reason: reason.into(), message, details: self.details() }

@@ -4,7 +4,7 @@ use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{Format, json};
 use clap_complete::Shell;
-use serde::Serialize;
+use serde_json::json;
 use std::io::Write;
 use std::path::PathBuf;
 
@@ -40,12 +40,6 @@ pub struct Version {
     pub output: Option<Format>,
 }
 
-#[derive(Serialize)]
-struct VersionJson {
-    name: &'static str,
-    version: &'static str,
-}
-
 pub(crate) fn completions(args: &Completions, root: &mut clap::Command, io: &mut Io) -> Exit {
     // Buffered, because the generator panics if a write fails, for example on a closed pipe.
     let mut script = Vec::new();
@@ -68,7 +62,7 @@ pub(crate) fn version(args: &Version, io: &mut Io) -> Result<Exit, Failure> {
     let version = env!("CARGO_PKG_VERSION");
     match args.output {
         Some(format @ (Format::Json | Format::Jsonl)) => {
-            json(&mut io.out, format, &VersionJson { name: "tombolo", version })?;
+            json(&mut io.out, format, &json!({ "name": "tombolo", "version": version }))?;
         }
         Some(Format::Table | Format::Raw) | None => writeln!(io.out, "tombolo {version}")?,
     }

@@ -184,22 +184,16 @@ impl Undo {
         for name in &self.origin {
             origins.push(client.admin().get_region(name).await?.number);
         }
-        let prefix = self
-            .connection
-            .key_encoding
-            .parse_optional(self.prefix.as_deref())?
-            .unwrap_or_default()
-            .to_vec();
+        let prefix = self.prefix.as_deref().unwrap_or_default();
         Ok(Filter {
             since,
             until,
-            ahead: Default::default(),
-            misdated: Vec::new(),
-            prefix,
+            prefix: self.connection.key_encoding.parse(prefix)?.to_vec(),
             users: self.user.clone(),
             clients: self.client.clone(),
             origins,
             by_key: self.by_key,
+            ..Filter::default()
         })
     }
 

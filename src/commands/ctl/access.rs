@@ -260,11 +260,12 @@ impl AccessCommand {
 }
 
 pub(crate) async fn access(command: &AccessCommand, io: &mut Io) -> Result<Exit, Failure> {
+    let connection = command.connection();
     match command {
-        AccessCommand::User(command) => user(command, io).await,
-        AccessCommand::Role(command) => role(command, io).await,
-        AccessCommand::Token(command) => token(command, io).await,
-        AccessCommand::Check { question, user, token, connection } => {
+        AccessCommand::User(command) => user(command, connection, io).await?,
+        AccessCommand::Role(command) => role(command, connection, io).await?,
+        AccessCommand::Token(command) => token(command, connection, io).await?,
+        AccessCommand::Check { question, user, token, .. } => {
             let subject = match (user, token) {
                 (Some(name), _) => Some(v1::check_access_request::Subject::User(name.clone())),
                 (None, Some(id)) => Some(v1::check_access_request::Subject::TokenId(id.clone())),
@@ -272,85 +273,70 @@ pub(crate) async fn access(command: &AccessCommand, io: &mut Io) -> Result<Exit,
             };
             let keys = connection.key_encoding;
             let v1::Grant { verb, namespace, key_prefix: key } = parse_grant(question, keys)?;
-            let (client, _) = connection.connect(io, None).await?;
             let request = v1::CheckAccessRequest { subject, verb, namespace, key };
-            let reply = client.admin().check_access(request).await?;
+            let reply = connection.admin(io).await?.check_access(request).await?;
             print_check(&reply, connection.format(io), keys, &mut io.out)?;
-            Ok(if reply.allowed { Exit::Ok } else { Exit::Denied })
+            return Ok(if reply.allowed { Exit::Ok } else { Exit::Denied });
         }
     }
+    Ok(Exit::Ok)
 }
 
-async fn user(command: &UserCommand, io: &mut Io) -> Result<Exit, Failure> {
+async fn user(command: &UserCommand, connection: &Connection, io: &mut Io) -> Result<(), Failure> {
+    let admin = connection.admin(io).await?;
     let update = |name: &str| v1::UpdateUserRequest { name: name.to_owned(), ..Default::default() };
-    let (request, connection) = match command {
-        UserCommand::Create { name, roles, connection } => {
-            let user = connection.admin(io).await?.create_user(name, roles.clone()).await?;
-            return print_users(&[user], connection.format(io), &mut io.out);
+    let users = match command {
+        UserCommand::Create { name, roles, .. } => {
+            vec![admin.create_user(name, roles.clone()).await?]
         }
-        UserCommand::List { connection } => {
-            let users = connection.admin(io).await?.list_users().await?;
-            return print_users(&users, connection.format(io), &mut io.out);
+        UserCommand::List { .. } => admin.list_users().await?,
+        UserCommand::Grant { name, roles, .. } => {
+            let request = v1::UpdateUserRequest { add_roles: roles.clone(), ..update(name) };
+            vec![admin.update_user(request).await?]
         }
-        UserCommand::Grant { name, roles, connection } => {
-            (v1::UpdateUserRequest { add_roles: roles.clone(), ..update(name) }, connection)
+        UserCommand::Revoke { name, roles, .. } => {
+            let request = v1::UpdateUserRequest { remove_roles: roles.clone(), ..update(name) };
+            vec![admin.update_user(request).await?]
         }
-        UserCommand::Revoke { name, roles, connection } => {
-            (v1::UpdateUserRequest { remove_roles: roles.clone(), ..update(name) }, connection)
-        }
-        UserCommand::Disable { name, consent, connection } => {
-            let admin = connection.admin(io).await?;
+        UserCommand::Disable { name, consent, .. } => {
+            let request = v1::UpdateUserRequest { disabled: Some(true), ..update(name) };
             let disable = |accept_exposure| {
-                admin.update_user(v1::UpdateUserRequest {
-                    disabled: Some(true),
-                    accept_exposure,
-                    ..update(name)
-                })
+                admin.update_user(v1::UpdateUserRequest { accept_exposure, ..request.clone() })
             };
-            let user = consent.call(Harm::Exposure, "disabled", io, disable).await?;
-            return print_users(&[user], connection.format(io), &mut io.out);
+            vec![consent.call(Harm::Exposure, "disabled", io, disable).await?]
         }
-        UserCommand::Enable { name, connection } => {
-            (v1::UpdateUserRequest { disabled: Some(false), ..update(name) }, connection)
+        UserCommand::Enable { name, .. } => {
+            let request = v1::UpdateUserRequest { disabled: Some(false), ..update(name) };
+            vec![admin.update_user(request).await?]
         }
     };
-    let user = connection.admin(io).await?.update_user(request).await?;
-    print_users(&[user], connection.format(io), &mut io.out)
+    Ok(print_users(&users, connection.format(io), &mut io.out)?)
 }
 
-async fn role(command: &RoleCommand, io: &mut Io) -> Result<Exit, Failure> {
-    let parse = |grants: &[String], connection: &Connection| {
-        let grants = grants.iter().map(|grant| parse_grant(grant, connection.key_encoding));
-        grants.collect::<Result<Vec<_>, _>>()
+async fn role(command: &RoleCommand, connection: &Connection, io: &mut Io) -> Result<(), Failure> {
+    let keys = connection.key_encoding;
+    let update = |name: &str| v1::UpdateRoleRequest { name: name.to_owned(), ..Default::default() };
+    let roles = match command {
+        RoleCommand::Create { name, grants, .. } => {
+            let grants = parse_grants(grants, keys)?;
+            vec![connection.admin(io).await?.create_role(name, grants).await?]
+        }
+        RoleCommand::List { .. } => connection.admin(io).await?.list_roles().await?,
+        RoleCommand::Grant { name, grants, .. } => {
+            let add_grants = parse_grants(grants, keys)?;
+            let admin = connection.admin(io).await?;
+            vec![admin.update_role(v1::UpdateRoleRequest { add_grants, ..update(name) }).await?]
+        }
+        RoleCommand::Revoke { name, grants, .. } => {
+            let remove_grants = parse_grants(grants, keys)?;
+            let admin = connection.admin(io).await?;
+            if let Some(role) = admin.list_roles().await?.iter().find(|role| role.name == *name) {
+                check_granted(role, &remove_grants, keys)?;
+            }
+            vec![admin.update_role(v1::UpdateRoleRequest { remove_grants, ..update(name) }).await?]
+        }
     };
-    let (request, connection) = match command {
-        RoleCommand::Create { name, grants, connection } => {
-            let grants = parse(grants, connection)?;
-            let role = connection.admin(io).await?.create_role(name, grants).await?;
-            return print_roles(&[role], connection, io);
-        }
-        RoleCommand::List { connection } => {
-            let roles = connection.admin(io).await?.list_roles().await?;
-            return print_roles(&roles, connection, io);
-        }
-        RoleCommand::Grant { name, grants, connection } => {
-            let (name, add_grants) = (name.clone(), parse(grants, connection)?);
-            (v1::UpdateRoleRequest { name, add_grants, ..Default::default() }, connection)
-        }
-        RoleCommand::Revoke { name, grants, connection } => {
-            let (name, remove_grants) = (name.clone(), parse(grants, connection)?);
-            (v1::UpdateRoleRequest { name, remove_grants, ..Default::default() }, connection)
-        }
-    };
-    let (client, _) = connection.connect(io, None).await?;
-    if !request.remove_grants.is_empty() {
-        let roles = client.admin().list_roles().await?;
-        if let Some(role) = roles.iter().find(|role| role.name == request.name) {
-            check_granted(role, &request.remove_grants, connection.key_encoding)?;
-        }
-    }
-    let role = client.admin().update_role(request).await?;
-    print_roles(&[role], connection, io)
+    Ok(print_roles(&roles, connection, io)?)
 }
 
 /// Checks that a role has the grants that are to be revoked. Otherwise, a similar one could stay unnoticed,
@@ -367,28 +353,35 @@ fn check_granted(role: &v1::Role, revoked: &[v1::Grant], keys: KeyEncoding) -> R
     )))
 }
 
-async fn token(command: &TokenCommand, io: &mut Io) -> Result<Exit, Failure> {
+async fn token(
+    command: &TokenCommand,
+    connection: &Connection,
+    io: &mut Io,
+) -> Result<(), Failure> {
     match command {
-        TokenCommand::Create { user, ttl, grants, connection } => {
-            let grants = grants.iter().map(|grant| parse_grant(grant, connection.key_encoding));
-            let grants = grants.collect::<Result<Vec<_>, _>>()?;
-            let (client, _) = connection.connect(io, None).await?;
-            let (token, secret) = client.admin().create_token(user, *ttl, grants).await?;
+        TokenCommand::Create { user, ttl, grants, .. } => {
+            let grants = parse_grants(grants, connection.key_encoding)?;
+            let (token, secret) =
+                connection.admin(io).await?.create_token(user, *ttl, grants).await?;
             print_secret(&token, &secret, connection, io)
         }
-        TokenCommand::Rotate { id, overlap, connection } => {
+        TokenCommand::Rotate { id, overlap, .. } => {
             let (token, secret) = connection.admin(io).await?.rotate_token(id, *overlap).await?;
             print_secret(&token, &secret, connection, io)
         }
-        TokenCommand::List { user, connection } => {
+        TokenCommand::List { user, .. } => {
             let tokens = connection.admin(io).await?.list_tokens(user.as_deref()).await?;
-            print_tokens(&tokens, connection, io)
+            Ok(print_tokens(&tokens, connection, io)?)
         }
-        TokenCommand::Revoke { id, connection } => {
+        TokenCommand::Revoke { id, .. } => {
             let token = connection.admin(io).await?.revoke_token(id).await?;
-            print_tokens(&[token], connection, io)
+            Ok(print_tokens(&[token], connection, io)?)
         }
     }
+}
+
+fn parse_grants(texts: &[String], keys: KeyEncoding) -> Result<Vec<v1::Grant>, Failure> {
+    texts.iter().map(|text| parse_grant(text, keys)).collect()
 }
 
 /// Parses `VERB[:NAMESPACE[:PREFIX]]`.
@@ -427,22 +420,21 @@ fn show_grants(grants: &[v1::Grant], keys: KeyEncoding) -> String {
     grants.iter().map(|grant| show_grant(grant, keys)).collect::<Vec<_>>().join(" ")
 }
 
-fn print_users(users: &[v1::User], format: Format, out: &mut dyn Write) -> Result<Exit, Failure> {
+fn print_users(users: &[v1::User], format: Format, out: &mut dyn Write) -> std::io::Result<()> {
     match format {
         Format::Json | Format::Jsonl => {
             let rows = users.iter().map(|it| MessageJson::new(it).only("name roles disabled"));
-            json_list(out, format, "users", rows)?;
+            json_list(out, format, "users", rows)
         }
-        Format::Raw => users.iter().try_for_each(|user| writeln!(out, "{}", user.name))?,
+        Format::Raw => users.iter().try_for_each(|user| writeln!(out, "{}", user.name)),
         Format::Table => {
             let row = |it: &v1::User| {
                 let state = if it.disabled { "disabled" } else { "enabled" };
                 [it.name.clone(), state.to_owned(), it.roles.join(" ")]
             };
-            table(out, ["NAME", "STATE", "ROLES"], users.iter().map(row))?;
+            table(out, ["NAME", "STATE", "ROLES"], users.iter().map(row))
         }
     }
-    Ok(Exit::Ok)
 }
 
 #[derive(Serialize)]
@@ -451,7 +443,7 @@ struct RoleJson<'a> {
     grants: Vec<String>,
 }
 
-fn print_roles(roles: &[v1::Role], connection: &Connection, io: &mut Io) -> Result<Exit, Failure> {
+fn print_roles(roles: &[v1::Role], connection: &Connection, io: &mut Io) -> std::io::Result<()> {
     let (format, keys) = (connection.format(io), connection.key_encoding);
     let out = &mut io.out;
     match format {
@@ -459,15 +451,14 @@ fn print_roles(roles: &[v1::Role], connection: &Connection, io: &mut Io) -> Resu
             let row =
                 |it: &'_ v1::Role| it.grants.iter().map(|grant| show_grant(grant, keys)).collect();
             let rows = roles.iter().map(|it| RoleJson { name: &it.name, grants: row(it) });
-            json_list(out, format, "roles", rows)?;
+            json_list(out, format, "roles", rows)
         }
-        Format::Raw => roles.iter().try_for_each(|role| writeln!(out, "{}", role.name))?,
+        Format::Raw => roles.iter().try_for_each(|role| writeln!(out, "{}", role.name)),
         Format::Table => {
             let row = |it: &v1::Role| [it.name.clone(), show_grants(&it.grants, keys)];
-            table(out, ["NAME", "GRANTS"], roles.iter().map(row))?;
+            table(out, ["NAME", "GRANTS"], roles.iter().map(row))
         }
     }
-    Ok(Exit::Ok)
 }
 
 #[derive(Serialize)]
@@ -500,19 +491,15 @@ impl<'a> TokenJson<'a> {
     }
 }
 
-fn print_tokens(
-    tokens: &[v1::Token],
-    connection: &Connection,
-    io: &mut Io,
-) -> Result<Exit, Failure> {
+fn print_tokens(tokens: &[v1::Token], connection: &Connection, io: &mut Io) -> std::io::Result<()> {
     let (format, keys) = (connection.format(io), connection.key_encoding);
     let out = &mut io.out;
     match format {
         Format::Json | Format::Jsonl => {
             let rows = tokens.iter().map(|it| TokenJson::new(it, None, keys));
-            json_list(out, format, "tokens", rows)?;
+            json_list(out, format, "tokens", rows)
         }
-        Format::Raw => tokens.iter().try_for_each(|token| writeln!(out, "{}", token.id))?,
+        Format::Raw => tokens.iter().try_for_each(|token| writeln!(out, "{}", token.id)),
         Format::Table => {
             let row = |it: &v1::Token| {
                 let state = if it.disabled { "disabled" } else { "enabled" };
@@ -524,10 +511,9 @@ fn print_tokens(
                 [it.id.clone(), it.owner.clone(), state.to_owned(), expires, grants]
             };
             let header = ["ID", "OWNER", "STATE", "EXPIRES", "GRANTS"];
-            table(out, header, tokens.iter().map(row))?;
+            table(out, header, tokens.iter().map(row))
         }
     }
-    Ok(Exit::Ok)
 }
 
 /// Prints a new token: its secret to standard output, the rest to standard error. So a redirected
@@ -537,7 +523,7 @@ fn print_secret(
     secret: &str,
     connection: &Connection,
     io: &mut Io,
-) -> Result<Exit, Failure> {
+) -> Result<(), Failure> {
     match connection.output {
         Some(format @ (Format::Json | Format::Jsonl)) => {
             let token = TokenJson::new(token, Some(secret), connection.key_encoding);
@@ -553,7 +539,7 @@ fn print_secret(
             )?;
         }
     }
-    Ok(Exit::Ok)
+    Ok(())
 }
 
 #[derive(Serialize)]

@@ -56,7 +56,13 @@ pub(crate) fn confirm(
         Some(Ok(mut terminal)) => write!(terminal, "{question}: ")?,
         Some(Err(_)) | None => write!(io.err, "{question}: ")?,
     }
-    expect_answer(answer, done, io)
+    io.err.flush()?;
+    let mut line = Vec::new();
+    BufReader::new(io.input.by_ref().take(ANSWER_BYTES_MAX)).read_until(b'\n', &mut line)?;
+    if line.trim_ascii() != answer.as_bytes() {
+        return Err(Failure::Other(format!("not confirmed; nothing was {done}")));
+    }
+    Ok(())
 }
 
 /// Asks a person before an `effect` that the arguments name, and that cannot be undone. A script is not asked.
@@ -76,15 +82,4 @@ pub(crate) fn confirm_named(
 /// Whether a person can answer, wherever the output goes.
 pub(crate) const fn is_interactive(io: &Io) -> bool {
     io.input_is_tty
-}
-
-/// Reads a line.
-fn expect_answer(expected: &str, done: &str, io: &mut Io) -> Result<(), Failure> {
-    io.err.flush()?;
-    let mut answer = Vec::new();
-    BufReader::new(io.input.by_ref().take(ANSWER_BYTES_MAX)).read_until(b'\n', &mut answer)?;
-    if answer.trim_ascii() != expected.as_bytes() {
-        return Err(Failure::Other(format!("not confirmed; nothing was {done}")));
-    }
-    Ok(())
 }

@@ -171,25 +171,7 @@ Example:
 Examples:
   tombolo ctl region review carts
   tombolo ctl region review carts --dismiss")]
-    Review {
-        /// Only this namespace
-        #[arg(value_name = "NAMESPACE")]
-        only: Option<String>,
-        /// Maximum number per shard
-        #[arg(long, value_name = "NUMBER", default_value_t = 100)]
-        limit: u32,
-        /// Delete the listed entries
-        #[arg(long)]
-        dismiss: bool,
-        /// With --dismiss: list the entries, and delete nothing
-        #[arg(long, requires = "dismiss")]
-        dry_run: bool,
-        /// With --dismiss: do not ask on a terminal
-        #[arg(short, long, requires = "dismiss")]
-        yes: bool,
-        #[command(flatten)]
-        connection: Connection,
-    },
+    Review(ReviewArgs),
     /// Lists commits over several shards of which this region has only some parts
     ///
     /// For use after the loss of a region, or of most nodes of a shard. A commit leaves the list when
@@ -199,6 +181,27 @@ Examples:
   tombolo ctl region incomplete-commits --origin eu
   tombolo ctl region incomplete-commits carts --origin eu --dismiss")]
     IncompleteCommits(commits::IncompleteArgs),
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct ReviewArgs {
+    /// Only this namespace
+    #[arg(value_name = "NAMESPACE")]
+    only: Option<String>,
+    /// Maximum number per shard
+    #[arg(long, value_name = "NUMBER", default_value_t = 100)]
+    limit: u32,
+    /// Delete the listed entries
+    #[arg(long)]
+    dismiss: bool,
+    /// With --dismiss: list the entries, and delete nothing
+    #[arg(long, requires = "dismiss")]
+    dry_run: bool,
+    /// With --dismiss: do not ask on a terminal
+    #[arg(short, long, requires = "dismiss")]
+    yes: bool,
+    #[command(flatten)]
+    connection: Connection,
 }
 
 impl RegionCommand {
@@ -211,7 +214,7 @@ impl RegionCommand {
             | Self::Label { connection, .. }
             | Self::MoveCatalog { connection, .. }
             | Self::Recover { connection, .. }
-            | Self::Review { connection, .. } => connection,
+            | Self::Review(ReviewArgs { connection, .. }) => connection,
             Self::IncompleteCommits(args) => &args.connection,
         }
     }
@@ -228,10 +231,7 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
             print_regions(&reply.regions, connection.format(io), &mut io.out)?;
             return warn_unreachable(&reply.unreachable, io);
         }
-        RegionCommand::Review { only, limit, dismiss, dry_run, yes, .. } => {
-            let dismiss = *dismiss && !*dry_run;
-            return review(&client, only.as_deref(), *limit, dismiss, *yes, connection, io).await;
-        }
+        RegionCommand::Review(args) => return review(&admin, args, io).await,
         RegionCommand::IncompleteCommits(args) => return commits::list(&admin, args, io).await,
         RegionCommand::Add { name, number, links, wait, .. } => {
             match admin.add_region(name, *number, links.clone()).await {
@@ -492,18 +492,11 @@ struct ReviewJson {
     added: Option<i64>,
 }
 
-async fn review(
-    client: &Client,
-    only: Option<&str>,
-    limit: u32,
-    dismiss: bool,
-    is_confirmed: bool,
-    connection: &Connection,
-    io: &mut Io,
-) -> Result<Exit, Failure> {
-    let reply = client.admin().list_reviews(only, limit).await?;
-    let (format, keys) = (connection.format(io), connection.key_encoding);
+async fn review(admin: &Admin, args: &ReviewArgs, io: &mut Io) -> Result<Exit, Failure> {
+    let reply = admin.list_reviews(args.only.as_deref(), args.limit).await?;
+    let keys = args.connection.key_encoding;
     let rows: Vec<ReviewJson> = reply.reviews.iter().map(|it| review_json(it, keys)).collect();
+    let format = args.connection.format(io);
     match format {
         Format::Json | Format::Jsonl => json_list(&mut io.out, format, "reviews", &rows)?,
         Format::Table | Format::Raw => {
@@ -522,10 +515,10 @@ async fn review(
     if reply.more {
         writeln!(io.err, "note: there are more writes; they are listed after these are dismissed")?;
     }
-    if dismiss && !rows.is_empty() {
+    if args.dismiss && !args.dry_run && !rows.is_empty() {
         let effect =
             format!("deletes what may be the last copy of {}", counted(rows.len(), "listed write"));
-        confirm_named(&effect, is_confirmed, "dismissed", io)?;
+        confirm_named(&effect, args.yes, "dismissed", io)?;
         let mut remaining = reply.reviews;
         while let Some(namespace) = remaining.first().map(|it| it.namespace.clone()) {
             let (batch, others): (Vec<_>, Vec<_>) =
@@ -533,7 +526,7 @@ async fn review(
             // The request identifies reviews by key and dot; the data is not needed.
             let batch = batch.into_iter().map(|it| v1::Review { data: Default::default(), ..it });
             let batch = batch.collect();
-            let reply = client.admin().dismiss_reviews(namespace, batch).await?;
+            let reply = admin.dismiss_reviews(namespace, batch).await?;
             if !reply.unreachable.is_empty() {
                 exit = fail_if_unreachable(&reply.unreachable, io)?;
             }

@@ -139,8 +139,7 @@ impl Status {
         let problems = self.problems();
         let summary = match problems.len() {
             0 => "healthy".to_owned(),
-            1 => "1 problem".to_owned(),
-            count => format!("{count} problems"),
+            count => counted(count, "problem"),
         };
         let v1::GetClusterResponse { cluster_id, region, version, shard_count, .. } = &self.cluster;
         let shards = counted(shard_count, "shard");

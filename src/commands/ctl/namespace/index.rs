@@ -114,7 +114,8 @@ pub(crate) async fn index(command: &IndexCommand, io: &mut Io) -> Result<Exit, F
         }
         IndexCommand::List { wait, .. } => {
             let indexes = built(admin, namespace, connection, |_| *wait, io).await?;
-            return print(&indexes, connection, io).map(|()| Exit::Ok);
+            print(&indexes, connection, io)?;
+            return Ok(Exit::Ok);
         }
     };
     let present = admin
@@ -229,15 +230,10 @@ fn percent(index: &v1::IndexStatus) -> u64 {
     (index.passed_keys.saturating_mul(100) / index.keys.max(1)).min(99)
 }
 
-fn print(indexes: &[v1::IndexStatus], connection: &Connection, io: &mut Io) -> Result<(), Failure> {
+fn print(indexes: &[v1::IndexStatus], connection: &Connection, io: &mut Io) -> std::io::Result<()> {
     let format = connection.format(io);
     if format.is_json() {
-        return Ok(json_list(
-            &mut io.out,
-            format,
-            "indexes",
-            indexes.iter().map(MessageJson::new),
-        )?);
+        return json_list(&mut io.out, format, "indexes", indexes.iter().map(MessageJson::new));
     }
     let field = |field: &v1::IndexField| {
         let (each, descending) = (
@@ -273,9 +269,9 @@ fn print(indexes: &[v1::IndexStatus], connection: &Connection, io: &mut Io) -> R
         };
         [status.name.clone(), fields.join(", "), prefix, scope.to_owned(), state, size, left_out]
     };
-    Ok(table(
+    table(
         &mut io.out,
         ["NAME", "FIELDS", "PREFIX", "SORTS", "STATE", "SIZE", "LEFT OUT"],
         indexes.iter().map(row),
-    )?)
+    )
 }
