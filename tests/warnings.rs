@@ -7,8 +7,8 @@ use crate::docs::git_files;
 /// The warnings about a loss that are still followed by a success. Each is a fault, so this list may only shrink.
 const KNOWN_LOSSES: [(&str, usize); 3] = [
     ("src/commands/backup/at.rs", 1),
-    ("src/commands/backup/follow.rs", 1),
     ("src/commands/backup/verdict.rs", 1),
+    ("src/tools/archive/continuous.rs", 1),
 ];
 
 #[test]

@@ -18,21 +18,13 @@ use tombolo_health::show::days_until;
 use tombolo_net::Principal;
 use tombolo_text::Warning;
 
-pub use create::{CreateCert, NodeHosts, Nodes};
-pub use renew::{RenewCert, RotationStep};
-pub use show::ShowCert;
+use self::{create::CreateCert, renew::RenewCert, show::ShowCert};
 
 /// How early the root's expiry is reported. Certificates do not outlive the root, so new ones become
 /// valid for less and less time.
 const ROOT_WARNING: Duration = Duration::from_secs(2 * 365 * 24 * 60 * 60);
 
 /// Creates, renews and shows certificates
-#[derive(Clone, Debug, clap::Args)]
-pub struct Cert {
-    #[command(subcommand)]
-    pub command: CertCommand,
-}
-
 #[derive(Clone, Debug, Subcommand)]
 pub enum CertCommand {
     Create(CreateCert),
@@ -40,17 +32,17 @@ pub enum CertCommand {
     Show(ShowCert),
 }
 
-impl Cert {
+impl CertCommand {
     pub(crate) fn output(&self) -> Option<Format> {
-        match &self.command {
-            CertCommand::Create(_) | CertCommand::Renew(_) => None,
-            CertCommand::Show(args) => args.output,
+        match self {
+            Self::Create(_) | Self::Renew(_) => None,
+            Self::Show(args) => args.output,
         }
     }
 }
 
-pub(crate) async fn cert(args: &Cert, io: &mut Io) -> Result<Exit, Failure> {
-    match &args.command {
+pub(crate) async fn cert(command: &CertCommand, io: &mut Io) -> Result<Exit, Failure> {
+    match command {
         CertCommand::Create(args) => create::create(args, io)?,
         CertCommand::Renew(args) => renew::renew(args, io)?,
         CertCommand::Show(args) => show::show(args, io).await?,

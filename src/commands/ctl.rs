@@ -58,12 +58,6 @@ use std::io::Write;
 use tombolo_client::proto as v1;
 
 /// Administers a cluster
-#[derive(Clone, Debug, clap::Args)]
-pub struct Ctl {
-    #[command(subcommand)]
-    pub command: CtlCommand,
-}
-
 #[derive(Clone, Debug, Subcommand)]
 pub enum CtlCommand {
     Verify(Verify),
@@ -268,57 +262,57 @@ Examples:
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Rule {
     /// The latest write wins; the ledger keeps the others
-    Lww,
+    Lww = v1::Rule::Lww as isize,
     /// Keeps and returns all concurrent values
-    Siblings,
+    Siblings = v1::Rule::Siblings as isize,
     /// A counter: concurrent additions are summed
-    Counter,
+    Counter = v1::Rule::Counter as isize,
     /// A set: an addition wins over a concurrent removal
-    Set,
+    Set = v1::Rule::Set as isize,
     /// A map of registers, counters, sets and other types, by path
-    Map,
+    Map = v1::Rule::Map as isize,
     /// A flag: enabling wins over a concurrent disabling
-    Flag,
+    Flag = v1::Rule::Flag as isize,
     /// The largest value; whole numbers are compared as numbers, all else bytewise
-    Max,
+    Max = v1::Rule::Max as isize,
     /// The smallest value; whole numbers are compared as numbers, all else bytewise
-    Min,
+    Min = v1::Rule::Min as isize,
     /// A counter that never falls below zero, even during a partition
-    Bounded,
+    Bounded = v1::Rule::Bounded as isize,
     /// JSON documents: concurrent writes of different fields are all kept
-    Json,
+    Json = v1::Rule::Json as isize,
 }
 
-impl Ctl {
+impl CtlCommand {
     pub(crate) fn connection(&self) -> &Connection {
-        match &self.command {
-            CtlCommand::Activity(command) => command.connection(),
-            CtlCommand::Node(command) => command.connection(),
-            CtlCommand::Placement(command) => command.connection(),
-            CtlCommand::Shards(command) => command.connection(),
-            CtlCommand::Encryption(command) => &command.nodes().connection,
-            CtlCommand::Upgrade(command) => command.connection(),
-            CtlCommand::Region(command) => command.connection(),
-            CtlCommand::Conflict(command) => command.connection(),
-            CtlCommand::Merge(command) => command.connection(),
-            CtlCommand::Index(command) => command.connection(),
-            CtlCommand::Access(command) => command.connection(),
-            CtlCommand::Namespace(NamespaceCommand::Policy(command)) => command.connection(),
-            CtlCommand::Status { connection, .. }
-            | CtlCommand::Link(
+        match self {
+            Self::Activity(command) => command.connection(),
+            Self::Node(command) => command.connection(),
+            Self::Placement(command) => command.connection(),
+            Self::Shards(command) => command.connection(),
+            Self::Encryption(command) => &command.nodes().connection,
+            Self::Upgrade(command) => command.connection(),
+            Self::Region(command) => command.connection(),
+            Self::Conflict(command) => command.connection(),
+            Self::Merge(command) => command.connection(),
+            Self::Index(command) => command.connection(),
+            Self::Access(command) => command.connection(),
+            Self::Namespace(NamespaceCommand::Policy(command)) => command.connection(),
+            Self::Status { connection, .. }
+            | Self::Link(
                 LinkCommand::List { connection, .. }
                 | LinkCommand::Pause { connection, .. }
                 | LinkCommand::Resume { connection, .. }
                 | LinkCommand::Limit { connection, .. },
             )
-            | CtlCommand::Tombstones { connection, .. }
-            | CtlCommand::Tasks(Tasks { connection, .. })
-            | CtlCommand::Verify(Verify { connection, .. })
-            | CtlCommand::Repair(Repair { connection, .. })
-            | CtlCommand::AcceptLoss(AcceptLoss { connection, .. })
-            | CtlCommand::AtRisk(AtRisk { connection, .. })
-            | CtlCommand::Compact(Compact { connection, .. })
-            | CtlCommand::Namespace(
+            | Self::Tombstones { connection, .. }
+            | Self::Tasks(Tasks { connection, .. })
+            | Self::Verify(Verify { connection, .. })
+            | Self::Repair(Repair { connection, .. })
+            | Self::AcceptLoss(AcceptLoss { connection, .. })
+            | Self::AtRisk(AtRisk { connection, .. })
+            | Self::Compact(Compact { connection, .. })
+            | Self::Namespace(
                 NamespaceCommand::Create { connection, .. }
                 | NamespaceCommand::List { connection }
                 | NamespaceCommand::Get { connection, .. }
@@ -328,8 +322,8 @@ impl Ctl {
     }
 }
 
-pub(crate) async fn ctl(args: &Ctl, io: &mut Io) -> Result<Exit, Failure> {
-    match &args.command {
+pub(crate) async fn ctl(command: &CtlCommand, io: &mut Io) -> Result<Exit, Failure> {
+    match command {
         CtlCommand::Status { fail, shards, connection } => {
             let (client, _) = connection.connect(io, None).await?;
             let status = Box::pin(Status::read(&client)).await?;
@@ -384,24 +378,13 @@ async fn namespace(command: &NamespaceCommand, io: &mut Io) -> Result<Exit, Fail
         NamespaceCommand::Create { name, rule, hold, values, ack_regions, connection } => {
             let policy = values.to_first_policy()?;
             let (client, _) = connection.connect(io, None).await?;
-            let rule = match rule {
-                Rule::Lww => v1::Rule::Lww,
-                Rule::Siblings => v1::Rule::Siblings,
-                Rule::Counter => v1::Rule::Counter,
-                Rule::Set => v1::Rule::Set,
-                Rule::Map => v1::Rule::Map,
-                Rule::Flag => v1::Rule::Flag,
-                Rule::Max => v1::Rule::Max,
-                Rule::Min => v1::Rule::Min,
-                Rule::Bounded => v1::Rule::Bounded,
-                Rule::Json => v1::Rule::Json,
-            };
-            if hold.is_some() && rule != v1::Rule::Siblings {
+            if hold.is_some() && *rule != Rule::Siblings {
                 return Err(Failure::Usage("--hold requires --rule siblings".to_owned()));
             }
             let hold = hold.map(|hold| hold.try_into()).transpose();
             let hold = hold.map_err(|_| Failure::Usage("--hold is too long".to_owned()))?;
-            let (name, rule) = (name.clone(), rule.into());
+            let name = name.clone();
+            let rule = *rule as i32;
             let namespace = v1::Namespace { name, rule, hold, policy, ..Default::default() };
             let request = v1::CreateNamespaceRequest {
                 namespace: Some(namespace),
@@ -439,12 +422,14 @@ async fn namespace(command: &NamespaceCommand, io: &mut Io) -> Result<Exit, Fail
             }
             let confirmed = if *yes { None } else { confirm_deletion(&client, name, io).await? };
             let etag = etag.clone().or(confirmed);
-            match wait {
-                true => {
-                    Box::pin(namespace::delete_and_wait(&client, connection, name, etag, io))
-                        .await?
-                }
-                false => client.admin().delete_namespace(name, etag).await?,
+            if *wait {
+                // The name may be used again at once, so the proof is that of the number.
+                let found = client.admin().get_namespace(name).await?;
+                client.admin().delete_namespace(name, etag.or(Some(found.etag))).await?;
+                let number = format!("#{}", found.id);
+                Box::pin(namespace::report(&client, connection, &number, true, io)).await?;
+            } else {
+                client.admin().delete_namespace(name, etag).await?;
             }
         }
     }

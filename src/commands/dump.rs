@@ -14,7 +14,6 @@ use crate::connection::{Connection, DEFAULT_NAMESPACE};
 use crate::consent::{Consent, Harm};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::lines::{FileType, LineFormat, Record, is_stream};
 use crate::master_key::MasterKeyArgs;
 use crate::progress::Progress;
 use crate::read_level::{ReadLevel, parse_consistency};
@@ -31,6 +30,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tombolo_core::ShardId;
+use tombolo_load::lines::{FileType, LineFormat, Record, is_stream};
 use tombolo_stored::StoredNamespace;
 use tombolo_text::{Warning, printable};
 

@@ -2,7 +2,7 @@
 
 use crate::exit::Exit;
 use crate::pipes::Pipes;
-use crate::{BackupCommand, DataCommand};
+use crate::{DataCommand, backup::BackupCommand};
 use futures::future::{BoxFuture, FutureExt};
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Read, Write};
@@ -40,7 +40,7 @@ impl Io {
             command,
             DataCommand::Watch(_)
                 | DataCommand::Sink(_)
-                | DataCommand::Backup(BackupCommand::Follow { .. })
+                | DataCommand::Backup(BackupCommand::Follow(_))
         );
         kinds.extend(is_service.then(SignalKind::terminate));
         // `load` first finishes the writes that it has begun.

@@ -30,7 +30,6 @@ mod exit;
 mod history;
 mod io;
 mod key;
-mod lines;
 mod load;
 mod lock;
 mod master_key;
@@ -52,82 +51,54 @@ mod undo;
 mod watch;
 mod write;
 
-pub use audit::AuditCommand;
-pub use await_replication::AwaitReplication;
-pub use backup::BackupCommand;
-pub use cert::{
-    Cert, CertCommand, CreateCert, NodeHosts, Nodes, RenewCert, RotationStep, ShowCert,
-};
-pub use commit::Commit;
-pub use connection::Connection;
-pub use count::Count;
-pub use ctl::access::{AccessCommand, RoleCommand, TokenCommand, UserCommand};
-pub use ctl::conflict::ConflictCommand;
-pub use ctl::region::RegionCommand;
-pub use ctl::{Ctl, CtlCommand, LinkCommand, NamespaceCommand, Rule};
-pub use data::{Delete, Get, Put, Scan};
-pub use debug::{DebugCommand, DebugZip};
-pub use delete_prefix::ManyKeys;
-pub use dump::Dump;
-pub use erase::Erase;
 pub use exit::{Exit, Failure};
-pub use history::History;
 pub use io::Io;
-pub use key::KeyCommand;
-pub use lines::LineFormat;
-pub use load::{Load, LoadFormat};
-pub use lock::Lock;
-pub use meta::{Completions, ManPages, Version};
-pub use mutate::Mutate;
-pub use output::{Format, KeyEncoding};
-pub use patch::Patch;
 pub use pipes::Pipes;
-pub use read_level::ReadLevel;
-pub use session_file::SessionOptions;
-pub use sink::{RunSink, SinkCommand, SinkStatus};
-pub use touch::Touch;
-pub use undo::Undo;
-pub use watch::Watch;
-pub use write::WriteOptions;
 
+use backup::BackupCommand;
+use debug::DebugCommand;
+use output::Format;
+use sink::SinkCommand;
 use std::io::Write;
 
 /// Client commands for a Tombolo cluster
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum DataCommand {
-    Put(Put),
-    Get(Get),
-    Delete(Delete),
-    Erase(Erase),
-    Scan(Scan),
+    Put(data::Put),
+    Get(data::Get),
+    Delete(data::Delete),
+    Erase(erase::Erase),
+    Scan(data::Scan),
     Query(query::Query),
-    Count(Count),
-    History(History),
-    Touch(Touch),
-    Lock(Lock),
-    Mutate(Mutate),
-    Patch(Patch),
-    Watch(Watch),
+    Count(count::Count),
+    History(history::History),
+    Touch(touch::Touch),
+    Lock(lock::Lock),
+    Mutate(mutate::Mutate),
+    Patch(patch::Patch),
+    Watch(watch::Watch),
     #[command(subcommand)]
     Sink(SinkCommand),
-    Commit(Commit),
-    AwaitReplication(AwaitReplication),
-    Load(Load),
-    Dump(Dump),
+    Commit(commit::Commit),
+    AwaitReplication(await_replication::AwaitReplication),
+    Load(load::Load),
+    Dump(dump::Dump),
     #[command(subcommand)]
     Backup(BackupCommand),
-    Undo(Undo),
-    Ctl(Ctl),
+    Undo(undo::Undo),
     #[command(subcommand)]
-    Audit(AuditCommand),
+    Ctl(ctl::CtlCommand),
+    #[command(subcommand)]
+    Audit(audit::AuditCommand),
     #[command(subcommand)]
     Debug(DebugCommand),
-    Cert(Cert),
     #[command(subcommand)]
-    Key(KeyCommand),
-    Completions(Completions),
-    ManPages(ManPages),
-    Version(Version),
+    Cert(cert::CertCommand),
+    #[command(subcommand)]
+    Key(key::KeyCommand),
+    Completions(meta::Completions),
+    ManPages(meta::ManPages),
+    Version(meta::Version),
 }
 
 /// Runs a command until it ends or is interrupted. Prints errors to `io.err`.
@@ -144,7 +115,7 @@ pub async fn run(command: DataCommand, root: clap::Command, mut io: Io) -> Exit 
         DataCommand::Load(_)
             | DataCommand::Watch(_)
             | DataCommand::Sink(SinkCommand::Run(_))
-            | DataCommand::Delete(Delete { key: None, .. })
+            | DataCommand::Delete(data::Delete { key: None, .. })
             | DataCommand::Lock(_)
     );
     let interrupt = if handles_interrupt {
@@ -152,8 +123,7 @@ pub async fn run(command: DataCommand, root: clap::Command, mut io: Io) -> Exit 
     } else {
         std::mem::replace(&mut io.interrupt, Box::pin(std::future::pending()))
     };
-    let is_follower =
-        matches!(command, DataCommand::Backup(BackupCommand::Follow { place: Some(_), .. }));
+    let is_follower = matches!(&command, DataCommand::Backup(BackupCommand::Follow(args)) if args.place.is_some());
     let result = tokio::select! {
         // So that a command that never waits installs no handler, and a signal terminates it.
         biased;
@@ -206,10 +176,10 @@ async fn dispatch(
         DataCommand::Dump(args) => dump::dump(args, io).await,
         DataCommand::Backup(command) => backup::backup(command, io).await,
         DataCommand::Undo(args) => undo::undo(args, io).await,
-        DataCommand::Ctl(args) => ctl::ctl(args, io).await,
+        DataCommand::Ctl(command) => ctl::ctl(command, io).await,
         DataCommand::Audit(command) => audit::audit(command, io).await,
         DataCommand::Debug(DebugCommand::Zip(args)) => debug::zip(args, io).await,
-        DataCommand::Cert(args) => cert::cert(args, io).await,
+        DataCommand::Cert(command) => cert::cert(command, io).await,
         DataCommand::Key(command) => key::key(command, io),
         DataCommand::Completions(args) => Ok(meta::completions(args, &mut root, io)),
         DataCommand::ManPages(args) => meta::man_pages(args, root),
@@ -220,7 +190,7 @@ async fn dispatch(
 impl DataCommand {
     /// Whether the command uses much CPU time and is rarely urgent, so that other programs go first.
     pub const fn is_background_work(&self) -> bool {
-        matches!(self, Self::Backup(BackupCommand::Create { .. } | BackupCommand::Verify { .. }))
+        matches!(self, Self::Backup(BackupCommand::Create { .. } | BackupCommand::Verify(_)))
     }
 
     /// Errors are JSON only if `-o json` or `-o jsonl` is given.
@@ -246,10 +216,10 @@ impl DataCommand {
             Self::Dump(args) => args.connection.output,
             Self::Backup(command) => command.connection().output,
             Self::Undo(args) => args.connection.output,
-            Self::Ctl(args) => args.connection().output,
+            Self::Ctl(command) => command.connection().output,
             Self::Audit(command) => command.output(),
             Self::Debug(DebugCommand::Zip(args)) => args.connection.output,
-            Self::Cert(args) => args.output(),
+            Self::Cert(command) => command.output(),
             Self::Key(_) | Self::Completions(_) | Self::ManPages(_) => None,
             Self::Version(args) => args.output,
         };

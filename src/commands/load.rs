@@ -8,58 +8,36 @@
 //! * Records with the same key are written in the order of the file.
 //! * Nothing is lost or changed without an option that allows it. A file is read twice, so that all of its own
 //!   problems show before the first write. A stream stops at the first problem.
-//! * Memory is bounded, except for what `repeats` and `elements` remember of each key.
 //! * After a malformed record or Ctrl-C, the load finishes all records that it has passed to the
 //!   writer before it saves the count.
 //! * Nothing is written before the options, the format and the resume file are checked.
 //!
-//! Modules: `source` unpacks and decodes the input, `input` chooses its format; `json`, `export`, `tsv` and
-//! `table` (with `rows`, `layout`, `readings` and `totals`) read the formats into a `sink`; `change` turns records
-//! into writes; `repeats` compares records with each other, and `elements` with stored sets and maps.
-//!
-//! Not here: batches and retries (`tombolo-client`).
+//! Not here: reading the formats (`tombolo-load`), and batches and retries (`tombolo-client`).
 
-mod change;
-mod elements;
-mod export;
-mod input;
-mod json;
-mod layout;
-mod options;
-mod readings;
-mod repeats;
-mod resume;
-mod rows;
-mod sink;
-mod source;
-mod table;
-mod totals;
-mod tsv;
+mod surplus;
 
 use crate::connection::Connection;
-use crate::exit::{Exit, Failure};
+use crate::exit::{Exit, Failure, shorten};
 use crate::io::Io;
-use crate::lines::{is_stream, name_key};
 use crate::output::{self, Format};
 use crate::progress::Progress;
-use elements::{Elements, Surplus};
 use futures::future::BoxFuture;
-use input::{Message, Pass, Position, Reader};
-use options::InputOptions;
-use resume::{Digest, SavedProgress};
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{Read, Seek, Write};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use surplus::SurplusScan;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tombolo_client::{BulkWriter, Error, FailedWrite, Keyspace};
 use tombolo_core::Rule;
+use tombolo_load::lines::{is_stream, name_key};
+use tombolo_load::{
+    Digest, Elements, InputOptions, Message, Pass, Position, Reader, SavedProgress, Surplus,
+};
 use tombolo_text::{Warning, printable};
-
-pub use options::LoadFormat;
 
 /// Long enough for a leader change.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -109,6 +87,18 @@ pub struct Load {
     pub input: InputOptions,
     #[command(flatten)]
     pub connection: Connection,
+}
+
+impl From<tombolo_load::Error> for Failure {
+    fn from(error: tombolo_load::Error) -> Self {
+        match error {
+            tombolo_load::Error::Usage(text) => Self::Usage(text),
+            tombolo_load::Error::Record { place, problem } => {
+                Self::Other(format!("{place}: {}", printable(&shorten(problem))))
+            }
+            tombolo_load::Error::Other(text) => Self::Other(text),
+        }
+    }
 }
 
 pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
@@ -164,7 +154,7 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
     if let Some(elements) = elements.as_ref().filter(|_| result.is_ok()) {
         result = tokio::select! {
             () = interrupt => Err(Failure::Interrupted(String::new())),
-            removed = elements.remove(&keys, Surplus::All) => removed,
+            removed = SurplusScan::new(elements, &keys, Surplus::All).remove() => removed,
         };
     }
     let mut summary = loader.progress.finish();
@@ -244,9 +234,9 @@ async fn prepare(
         match checked.recv().await {
             Some(Message::Note(text)) => writeln!(io.err, "{text}")?,
             Some(Message::Checked(elements)) => break elements,
-            Some(Message::Failed(failure)) => {
+            Some(Message::Failed(error)) => {
                 writeln!(io.err, "nothing was written")?;
-                return Err(failure);
+                return Err(error.into());
             }
             Some(Message::Write(..) | Message::Filler) | None => {
                 return Err(Failure::Other("the check of the input has not finished".into()));
@@ -254,8 +244,10 @@ async fn prepare(
         }
     };
     match &elements {
-        Some(elements) if replaces => elements.remove(keys, Surplus::OtherTypes).await?,
-        Some(elements) => elements.refuse_surplus(keys).await?,
+        Some(elements) if replaces => {
+            SurplusScan::new(elements, keys, Surplus::OtherTypes).remove().await?
+        }
+        Some(elements) => SurplusScan::new(elements, keys, Surplus::All).refuse().await?,
         None => {}
     }
     file.rewind()?;
@@ -470,7 +462,7 @@ impl Loader {
                 return Ok(true);
             }
             Some(Message::Filler | Message::Checked(_)) => return Ok(true),
-            Some(Message::Failed(failure)) => return Err(failure),
+            Some(Message::Failed(error)) => return Err(error.into()),
             None => return Ok(false),
         };
         self.pace.advance();

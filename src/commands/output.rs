@@ -14,10 +14,6 @@ mod message;
 pub(crate) use self::message::MessageJson;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::lines::escape;
-use base64::Engine;
-use base64::alphabet;
-use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use comfy_table::{Table, presets};
 use serde::Serialize;
@@ -27,13 +23,10 @@ use std::ops::Bound;
 use std::time::{Duration, SystemTime};
 use tombolo_client::{Dot, HybridTime, Revision, Value, Version, proto as v1};
 pub(crate) use tombolo_health::show::{label, show_seconds};
+pub(crate) use tombolo_json::base64;
+pub(crate) use tombolo_load::lines::{escape, show_instant, text_or_base64, unbase64};
 use tombolo_text::printable;
 
-/// Writes padding; accepts input with or without it.
-const BASE64: GeneralPurpose = GeneralPurpose::new(
-    &alphabet::STANDARD,
-    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
-);
 /// Maximum length of a value in a table, in characters.
 const TABLE_VALUE_MAX: usize = 60;
 
@@ -109,22 +102,6 @@ impl KeyEncoding {
             Self::Hex | Self::Base64 => KeyJson { key: Some(self.show(key)), key_base64: None },
         }
     }
-}
-
-/// Returns the bytes as text, or in base64 if they are not UTF-8.
-pub(crate) fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
-    match tombolo_json::text_or_base64(bytes) {
-        Ok(text) => (Some(text.to_owned()), None),
-        Err(base64) => (None, Some(base64)),
-    }
-}
-
-pub(crate) fn base64(bytes: &[u8]) -> String {
-    BASE64.encode(bytes)
-}
-
-pub(crate) fn unbase64(text: &str) -> Result<Bytes, base64::DecodeError> {
-    BASE64.decode(text.trim()).map(Bytes::from)
 }
 
 #[derive(Serialize)]
@@ -284,11 +261,6 @@ pub(crate) fn version_json(it: &v1::Version) -> VersionJson {
 /// The wall-clock part of a hybrid time, in UTC.
 pub(crate) fn show_time(time: HybridTime) -> String {
     show_instant(SystemTime::UNIX_EPOCH + Duration::from_millis(time.physical_ms()))
-}
-
-/// Formats a time in RFC 3339, in UTC.
-pub(crate) fn show_instant(time: SystemTime) -> String {
-    humantime::format_rfc3339_millis(tombolo_text::clamp_time(time)).to_string()
 }
 
 /// The time at which a version expires; empty if it never does.

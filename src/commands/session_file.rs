@@ -102,19 +102,15 @@ impl SavedSession {
     }
 }
 
-/// Checks that [`replace_file`] could replace the file.
+/// Checks that [`save_token`] could replace the file.
 pub(crate) fn check_writable(path: &Path) -> Result<(), Failure> {
     tombolo_files::check_replaceable(path)
         .map_err(|error| Failure::Other(format!("{} cannot be written: {error}", path.display())))
 }
 
-/// Replaces a small file atomically and durably. After a crash, an older session would read older
+/// Replaces the file atomically and durably. After a crash, an older session would read older
 /// data, and a partial one could not be read at all.
-pub(crate) fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
-    tombolo_files::replace(path, content, Access::Default)
-}
-
 pub(crate) fn save_token(path: &Path, token: &[u8]) -> Result<(), Failure> {
-    replace_file(path, format!("{}\n", base64(token)).as_bytes())
+    tombolo_files::replace(path, format!("{}\n", base64(token)).as_bytes(), Access::Default)
         .map_err(|error| Failure::Other(format!("{}: {error}", path.display())))
 }

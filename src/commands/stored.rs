@@ -1,10 +1,10 @@
 //! The records that `dump` reads from a region or from a data directory.
 
 use crate::exit::Failure;
-use crate::lines::{Expiry, Record};
 use bytes::Bytes;
 use std::time::SystemTime;
 use tombolo_core::element::Kind;
+use tombolo_load::lines::{Expiry, Record};
 use tombolo_stored::{Entry, ReadError};
 
 /// A key with its values, or with one element of its typed value.

@@ -9,10 +9,9 @@ use crate::connection::Connection;
 use crate::consent::{Consent, Harm};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::lines::escape;
 use crate::output::{
-    DotJson, Format, KeyEncoding, KeyJson, VersionJson, base64, json, show_instant, show_time,
-    show_value, show_version, text_or_base64, unbase64, versions_json,
+    DotJson, Format, KeyEncoding, KeyJson, VersionJson, base64, escape, json, show_instant,
+    show_time, show_value, show_version, text_or_base64, unbase64, versions_json,
 };
 use crate::session_file::{check_writable, save_token};
 use bytes::Bytes;

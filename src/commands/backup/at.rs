@@ -11,7 +11,7 @@ use crate::io::Io;
 
 /// The value of `--at`.
 #[derive(Clone, Copy, Debug)]
-pub enum RestoreTime {
+pub(super) enum RestoreTime {
     Latest,
     At(SystemTime),
 }

@@ -1,48 +1,25 @@
 //! `backup restore --as`: writes the values of one namespace of a backup to another namespace.
-//!
-//! A key that the region rejects is reported, and the restore continues. It stops only at errors
-//! that would affect other keys, too.
 
 mod target;
 
-use std::collections::BTreeSet;
 use std::io::Write;
-use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
-use tombolo_backup::{
-    Amendments, Backup, Contents, Restored, ShardIndex, Summary, Values, shard_order,
-};
-use tombolo_client::{BulkWriter, Client, Code, FailedWrite, Keyspace, Operations, proto as v1};
-use tombolo_core::{Rule, erasure::ErasureSet};
+use tombolo_archive::restore::{NamespaceWriter, Written, missing_text};
+use tombolo_backup::{Backup, Contents, Summary, Target, shard_order};
+use tombolo_client::{Client, Code};
+use tombolo_core::erasure::ErasureSet;
 use tombolo_health::show::counted;
-use tombolo_text::Warning;
 
 use self::target::TargetNamespace;
-use super::{policies::missing_text, restore_command::Deviations, shard_of, verdict};
+use super::{restore_command::Deviations, verdict};
 use crate::consent::{Consent, Harm};
 use crate::exit::Failure;
 use crate::io::Io;
 
-/// Long enough to write the largest value.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
-/// The reasons of errors that concern only the written key.
-const KEY_REASONS: [&str; 10] = [
-    "SCHEMA_VIOLATION",
-    "TTL_NOT_ALLOWED",
-    "DOCUMENT_INVALID",
-    "DOCUMENT_TOO_LARGE",
-    "VALUE_TOO_LARGE",
-    "BATCH_TOO_LARGE",
-    "MESSAGE_TOO_LARGE",
-    "TOO_MANY_ELEMENTS",
-    "TYPE_MISMATCH",
-    "COUNTER_OVERFLOW",
-];
-
 /// The options of the command.
 #[derive(Clone, Copy)]
 pub(super) struct RestoreAs<'a> {
+    pub(super) place: &'a Target,
     /// The namespace in the backup.
     pub(super) name: &'a str,
     pub(super) new: &'a str,
@@ -101,30 +78,10 @@ pub(super) async fn restore_namespace(
         );
     }
     Box::pin(deviations.amendments.read_heard(backup, summary)).await?;
-    let patient = client.reconnect(|config| {
-        // The region decides which values are too large.
-        (config.max_message_bytes, config.attempt_timeout) = (usize::MAX, ATTEMPT_TIMEOUT);
-    });
-    let mut writer = NamespaceWriter::new(&patient.await?.namespace(new), &target, io);
-    let shards = summary.shard_map().leaves();
-    for (number, &shard) in (1..).zip(&shards) {
-        writeln!(
-            writer.io.err,
-            "reading shard {shard} ({number} of {})",
-            counted(shards.len(), "shard")
-        )?;
-        let index = shard_of(backup, shard).await?;
-        let mut values = Values::new(source.id);
-        if matches!(writer.rule, Rule::Map | Rule::Bounded) {
-            // What the survey meets is counted when it is read.
-            let amendments = &mut deviations.amendments.clone();
-            writer.write_shard(backup, &index, amendments, &mut values, Values::survey).await?;
-        }
-        let amendments = &mut deviations.amendments;
-        writer.write_shard(backup, &index, amendments, &mut values, Values::read).await?;
-    }
-    let inexact = writer.inexact;
-    let (restored, failed) = writer.finish().await?;
+    let writer =
+        NamespaceWriter::connect(client, options.place, new, target.rule, target.may_read).await?;
+    let Written { restored, failed, inexact } =
+        writer.write(backup, summary, source.id, &mut deviations.amendments).await?;
     writeln!(io.err, "restored {} of `{name}` in `{new}`", counted(restored, "key"))?;
     deviations.report(Some(source.id), io)?;
     Box::pin(target.finish(client, io)).await?;
@@ -160,145 +117,4 @@ async fn erasures_of(
         }
     }
     Ok(all)
-}
-
-/// Writes what is restored to a namespace.
-struct NamespaceWriter<'a> {
-    rule: Rule,
-    may_read: bool,
-    io: &'a mut Io,
-    values: BulkWriter,
-    /// The key of the last typed value, which may have more elements.
-    key: Option<Bytes>,
-    /// The number of keys that were sent.
-    sent: u64,
-    failed: BTreeSet<Bytes>,
-    /// A key was restored with another value than the backup has.
-    inexact: bool,
-}
-
-impl<'a> NamespaceWriter<'a> {
-    fn new(keys: &Keyspace, target: &TargetNamespace, io: &'a mut Io) -> Self {
-        let values = keys.bulk_writer().skip_expired().oversized();
-        Self {
-            values,
-            rule: target.rule,
-            may_read: target.may_read,
-            io,
-            key: None,
-            sent: 0,
-            failed: BTreeSet::new(),
-            inexact: false,
-        }
-    }
-
-    /// Writes what `read` makes of the messages of a shard.
-    async fn write_shard(
-        &mut self,
-        backup: &Backup<'_>,
-        index: &ShardIndex,
-        amendments: &mut Amendments,
-        values: &mut Values,
-        read: fn(&mut Values, v1::ExportShardResponse) -> Result<Vec<Restored>, String>,
-    ) -> Result<(), Failure> {
-        for number in 0..index.parts.len() {
-            for message in backup.part(index, number).await? {
-                let mut message = message?;
-                amendments.apply(&mut message).map_err(Failure::Other)?;
-                let found = read(values, message).map_err(Failure::Usage)?;
-                self.write_all(found).await?;
-            }
-        }
-        self.write_all(values.finish().map_err(Failure::Usage)?).await
-    }
-
-    async fn write_all(&mut self, found: Vec<Restored>) -> Result<(), Failure> {
-        for restored in found {
-            match restored {
-                Restored::Value { key, value, expires_at } => {
-                    self.put(key, value, expires_at).await?
-                }
-                Restored::Siblings { key, values } => self.put_siblings(key, values).await?,
-                Restored::Element { key, operation } => self.add_operation(key, operation).await?,
-                Restored::Difference { key, text } => {
-                    self.inexact = true;
-                    writeln!(self.io.err, "{}: {text}", place_of(&key))?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    async fn put(
-        &mut self,
-        key: Bytes,
-        value: Bytes,
-        expires_at: Option<SystemTime>,
-    ) -> Result<(), Failure> {
-        self.sent += 1;
-        let written = match expires_at {
-            Some(time) => self.values.put_until(key, value, time).await,
-            None => self.values.put(key, value).await,
-        };
-        written.or_else(|failed| self.handle_failure(failed))
-    }
-
-    async fn put_siblings(
-        &mut self,
-        key: Bytes,
-        mut values: Vec<(Bytes, Option<SystemTime>)>,
-    ) -> Result<(), Failure> {
-        let (place, count) = (place_of(&key), values.len());
-        if let Some((newest, expires_at)) =
-            values.pop_if(|_| self.rule != Rule::Siblings || !self.may_read)
-        {
-            let text = format!(
-                "{place}: of its {count} concurrent values, the restore keeps only the newest; \
-                 the others need the rule siblings, and the grant to read"
-            );
-            writeln!(self.io.err, "{}", Warning::Accepted.of(text))?;
-            return self.put(key, newest, expires_at).await;
-        }
-        self.sent += 1;
-        let written = self.values.put_siblings(key, values).await;
-        written.or_else(|failed| self.handle_failure(failed))
-    }
-
-    async fn add_operation(&mut self, key: Bytes, operation: v1::Operation) -> Result<(), Failure> {
-        self.sent += u64::from(self.key.replace(key.clone()).as_ref() != Some(&key));
-        let written = self.values.mutate(key, Operations::new().operation(operation)).await;
-        written.or_else(|failed| self.handle_failure(failed))
-    }
-
-    /// Fails unless the error concerns only this key.
-    fn handle_failure(
-        &mut self,
-        FailedWrite { key, error, .. }: FailedWrite,
-    ) -> Result<(), Failure> {
-        let place = place_of(&key);
-        if !error.reason().is_some_and(|reason| KEY_REASONS.contains(&reason)) {
-            return Err(Failure::Client { place, error });
-        }
-        if self.failed.insert(key) {
-            writeln!(self.io.err, "{place}: {error}")?;
-        }
-        Ok(())
-    }
-
-    /// Waits until everything is written. Returns the numbers of restored and of failed keys.
-    async fn finish(mut self) -> Result<(u64, u64), Failure> {
-        while let Err(failed) = self.values.flush().await {
-            self.handle_failure(failed)?;
-        }
-        let (expired, failed) = (self.values.expired(), self.failed.len() as u64);
-        if expired > 0 {
-            writeln!(self.io.err, "{expired} values expired during the restore")?;
-        }
-        // A typed value counts as one key, but each of its elements may have expired.
-        Ok((self.sent.saturating_sub(expired + failed), failed))
-    }
-}
-
-fn place_of(key: &[u8]) -> String {
-    format!("key \"{}\"", key.escape_ascii())
 }

@@ -2,10 +2,11 @@
 
 use std::{
     io::Write,
-    path::Path,
+    path::PathBuf,
     time::{Duration, SystemTime},
 };
 
+use tombolo_archive::restore::RegionRestore;
 use tombolo_backup::{Amended, Amendments, Identities, Removals, begun_at};
 use tombolo_client::{Client, Code};
 use tombolo_health::show::counted;
@@ -14,7 +15,7 @@ use tombolo_text::printable;
 use super::{
     TIMEOUT,
     at::{RestoreTime, note_grants, note_replay},
-    connect, open, open_target,
+    connect, open, open_target, parse_period,
     restore::restore_region,
     restore_as::{RestoreAs, restore_namespace},
     source::{Sources, Wanted, was_made_by},
@@ -24,18 +25,48 @@ use crate::consent::{Consent, Consequence, Harm};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 
-/// The options of the command.
-pub(super) struct RestoreCommand<'a> {
-    pub(super) place: &'a str,
-    pub(super) name: Option<&'a str>,
-    pub(super) new_namespace: Option<&'a str>,
-    pub(super) at: Option<RestoreTime>,
-    pub(super) without: &'a [String],
-    pub(super) revive_for: Option<Duration>,
-    pub(super) rehome: bool,
-    pub(super) identity: Option<&'a Path>,
-    pub(super) consent: &'a Consent,
-    pub(super) connection: &'a Connection,
+/// Restores a backup in a new region, or one namespace under another name
+///
+/// Without NAME and --at, it restores the latest state in the place, including the changes that `backup follow` has
+/// archived. What later backups record as erased or revoked stays so.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_long_help = "\
+Examples:
+  tombolo backup restore /mnt/backups -e 10.0.0.1:7101
+  tombolo backup restore /mnt/backups --namespace carts --as carts-old
+  tombolo backup restore /mnt/backups --at 2026-12-24T14:05:00Z --namespace carts --as carts-old")]
+pub struct RestoreCommand {
+    /// A directory, or a URL such as s3://bucket/folder
+    #[arg(value_name = "PLACE")]
+    place: String,
+    /// The backup [default: the latest state, preferably of the region's own cluster]
+    #[arg(value_name = "NAME")]
+    name: Option<String>,
+    /// Restore only the namespace of -n, as ordinary writes to this one; if it does not exist, it is created with the rule and policy in the backup
+    #[arg(long = "as", value_name = "NEW_NAME", requires = "namespace")]
+    target: Option<String>,
+    /// Restore the data as of this time, which needs an offset such as Z, or of this duration ago, or `latest`; NAME then only chooses the cluster
+    #[arg(long, value_name = "TIME", value_parser = RestoreTime::parse)]
+    at: Option<RestoreTime>,
+    /// Bring back the values that have expired since the restored time, with this time to live
+    #[arg(long, value_name = "DURATION", value_parser = parse_period)]
+    revive_for: Option<Duration>,
+    /// With --at, accept that writes of these regions may be missing
+    #[arg(long, value_name = "REGIONS", value_delimiter = ',', requires = "at")]
+    without: Vec<String>,
+    /// Also restore namespaces whose policy names other regions: in a new cluster, this region becomes their only holder and home; with --as, the new namespace may have other holders
+    #[arg(long)]
+    rehome: bool,
+    /// Do not ask, for example before values are replaced; the same as --accept overwrite,loss
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
+    /// The private key of an encrypted backup, in a file of age-keygen
+    #[arg(long, value_name = "FILE")]
+    identity: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) connection: Connection,
 }
 
 /// How the restored data differs from the backup, and what the user must accept for that.
@@ -45,24 +76,27 @@ pub(super) struct Deviations {
     pub(super) revives: bool,
 }
 
-impl RestoreCommand<'_> {
+impl RestoreCommand {
     pub(super) async fn run(&self, io: &mut Io) -> Result<Exit, Failure> {
-        let Self { connection, consent, rehome, new_namespace, .. } = *self;
+        let Self { ref connection, rehome, yes, .. } = *self;
+        let consent =
+            &self.consent.clone().accepting(Harm::Overwrite, yes).accepting(Harm::Loss, yes);
+        let new_namespace = self.target.as_deref();
         if new_namespace.is_none() && connection.namespace.is_some() {
             let text = "to restore only one namespace, name the new one with --as";
             return Err(Failure::Usage(text.to_owned()));
         }
         let namespace = connection.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE);
-        let target = open_target(self.place, io)?;
+        let target = open_target(&self.place, io)?;
         let (client, cluster) = match connect(connection, Some(TIMEOUT), io).await {
             Ok(region) => region,
             Err(unreachable) => {
                 // The operator can mend the place and the key while the region starts.
-                let name = match self.name {
+                let name = match &self.name {
                     Some(name) => name.to_owned(),
                     None => tombolo_backup::choose(&target, None).await?.name,
                 };
-                open(&target, &name, self.identity).await?;
+                open(&target, &name, self.identity.as_deref()).await?;
                 return Err(unreachable);
             }
         };
@@ -71,7 +105,7 @@ impl RestoreCommand<'_> {
             let text = "this region has others, which would not revive the values: use --revive-for with --as";
             return Err(Failure::Usage(text.to_owned()));
         }
-        let identities = self.identity.map(Identities::read).transpose()?;
+        let identities = self.identity.as_deref().map(Identities::read).transpose()?;
         let mut other_namespaces = Vec::new();
         if new_namespace.is_some() {
             let listed = client.admin().list_namespaces().await?.into_iter();
@@ -79,9 +113,9 @@ impl RestoreCommand<'_> {
                 .extend(listed.filter(|other| other.name != namespace).map(|other| other.id));
         }
         let wanted = Wanted {
-            name: self.name,
+            name: self.name.as_deref(),
             at: self.at,
-            without: self.without,
+            without: &self.without,
             namespace: new_namespace.map(|_| namespace),
             other_namespaces: &other_namespaces,
             cluster: &cluster,
@@ -121,14 +155,17 @@ impl RestoreCommand<'_> {
             };
             amendments.revive(restored_time, self.revive_for.map(|ttl| SystemTime::now() + ttl));
         }
-        let deviations = Deviations { amendments, harms, revives: self.revive_for.is_some() };
+        let mut deviations = Deviations { amendments, harms, revives: self.revive_for.is_some() };
 
         let Some(new) = new_namespace else {
-            let restored =
-                restore_region(&client, &backup, &summary, deviations, rehome, consent, io);
-            return Box::pin(restored).await;
+            let amendments = &mut deviations.amendments;
+            let restore =
+                RegionRestore::check(&client, &target, &backup, &summary, amendments, rehome);
+            let restore = Box::pin(restore).await?;
+            return Box::pin(restore_region(&restore, deviations, consent, io)).await;
         };
         let options = RestoreAs {
+            place: &target,
             name: namespace,
             new,
             region: &cluster.region,

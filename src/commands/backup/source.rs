@@ -63,11 +63,6 @@ impl Source {
         Self { proven_ms: begun_ms(&name), name, summary, rebuilt: None }
     }
 
-    fn replayed(period: &Period, rebuilt: Rebuilt, time: u64) -> Self {
-        let name = period.backup.clone();
-        Self { name, summary: period.summary.clone(), rebuilt: Some(rebuilt), proven_ms: time }
-    }
-
     pub(super) async fn open<'a>(
         &'a self,
         target: &'a Target,
@@ -305,7 +300,13 @@ impl<'a> Sources<'a> {
         self.archive.periods = vec![period.clone()];
         let at = RestoreAt { time, without: &without, namespace, identities: self.identities };
         let rebuilt = Box::pin(rebuild(&self.archive, &at)).await?;
-        Ok(Source::replayed(period, rebuilt, time))
+        let name = period.backup.clone();
+        Ok(Source {
+            name,
+            summary: period.summary.clone(),
+            rebuilt: Some(rebuilt),
+            proven_ms: time,
+        })
     }
 
     /// The signs that the place once had changes that the restore of the `latest` period lacks.

@@ -1,16 +1,13 @@
-//! The last backups of each region: what backup commands report, and how it is shown.
+//! The last backups of each region, as the commands show them.
 //!
-//! Not here: where regions store it (`tombolo_core::catalog`).
+//! Not here: the reports (`tombolo_archive::reports`), and where regions store them (`tombolo_core::catalog`).
 
-use std::{
-    io::Write,
-    time::{Duration, SystemTime},
-};
+use std::io::Write;
 
 use indicatif::DecimalBytes;
 use prost_types::Timestamp;
 use serde::Serialize;
-use tombolo_backup::{Summary, Target, begun_at};
+use tombolo_archive::reports::send;
 use tombolo_client::{
     Client,
     proto::{self as v1, record_backup_request::Report},
@@ -18,115 +15,13 @@ use tombolo_client::{
 use tombolo_health::show::show_age;
 use tombolo_text::printable;
 
-use crate::exit::Failure;
 use crate::io::Io;
 use crate::output::{Format, MessageJson, json_list, show_timestamp, table_with_optional};
 
-/// Limit on a report. The region may be the reason why a backup failed.
-const TIMEOUT: Duration = Duration::from_secs(15);
-/// Of the name of a reader of the change log.
-const READER_BYTES_MAX: usize = 128;
-
 /// Reports the outcome of a backup. If the region does not record it, the command prints the reason
 /// and does not fail.
-pub(super) async fn report(
-    client: &Client,
-    report: Report,
-    io: &mut Io,
-) -> Result<(), std::io::Error> {
+pub(super) async fn report(client: &Client, report: Report, io: &mut Io) -> std::io::Result<()> {
     send(client, report).await.map_or(Ok(()), |problem| writeln!(io.err, "{}", printable(&problem)))
-}
-
-/// The same for a command that prints through its place.
-pub(super) async fn report_to(target: &Target, client: &Client, report: Report) {
-    if let Some(problem) = send(client, report).await {
-        target.note(&problem);
-    }
-}
-
-async fn send(client: &Client, report: Report) -> Option<String> {
-    match tokio::time::timeout(TIMEOUT, client.admin().record_backup(report)).await {
-        Ok(recorded) => {
-            recorded.err().map(|error| format!("the region did not record the outcome: {error}"))
-        }
-        Err(_) => Some("the region did not record the outcome in time".to_owned()),
-    }
-}
-
-pub(super) fn continuous(place: &str, archived: SystemTime, restorable: SystemTime) -> Report {
-    let (archive_time, restorable_time) = (Some(archived.into()), Some(restorable.into()));
-    Report::Continuous(v1::ContinuousBackup {
-        place: public_place(place),
-        archive_time,
-        restorable_time,
-    })
-}
-
-pub(super) fn complete(place: &str, name: &str, summary: &Summary) -> Report {
-    Report::Complete(v1::CompleteBackup {
-        name: name.to_owned(),
-        place: public_place(place),
-        begin_time: begun_at(name).map(Timestamp::from),
-        records: summary.records,
-        bytes: summary.bytes,
-    })
-}
-
-pub(super) fn verified(place: &str, name: &str) -> Report {
-    let (name, place) = (name.to_owned(), public_place(place));
-    Report::Verified(v1::VerifiedBackup { name, place, verify_time: None })
-}
-
-pub(super) fn failed(place: &str, failure: &Failure) -> Report {
-    let problem = without_credentials(&failure.to_string());
-    Report::Failed(v1::FailedBackup { place: public_place(place), fail_time: None, problem })
-}
-
-/// The damage that a verification has reported for this backup, unless a later backup is complete.
-pub(super) async fn damage_of(client: &Client, backup: &str) -> Option<String> {
-    let regions = tokio::time::timeout(TIMEOUT, client.admin().list_regions()).await.ok()?.ok()?;
-    let failed = regions.regions.into_iter().find(|region| region.local)?.backups?.failed?;
-    failed.problem.starts_with(&damage_prefix(backup)).then_some(failed.problem)
-}
-
-/// Reports that a verification has found damage in a follower's backup, or in the changes after it.
-pub(super) fn damaged(place: &str, backup: &str, failure: &Failure) -> Report {
-    failed(place, &Failure::Other(format!("{}{failure}", damage_prefix(backup))))
-}
-
-fn damage_prefix(backup: &str) -> String {
-    format!("the verification of {backup} has failed: ")
-}
-
-/// The name under which the region keeps its change log for the follower of a place.
-pub(super) fn reader_name(place: &str) -> String {
-    let place = public_place(place);
-    let start = place.ceil_char_boundary(place.len().saturating_sub(READER_BYTES_MAX));
-    place[start..].to_owned()
-}
-
-/// The place as others may see it: an absolute path, or a URL without credentials.
-fn public_place(place: &str) -> String {
-    if place.contains("://") {
-        return without_credentials(place);
-    }
-    let path = std::path::absolute(place);
-    path.map_or_else(|_| place.to_owned(), |path| path.display().to_string())
-}
-
-/// Removes users, passwords and queries from the URLs in a text.
-fn without_credentials(text: &str) -> String {
-    let mut parts = text.split("://");
-    let mut public = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let is_end = |it: char| it.is_whitespace() || "\"'`<>()".contains(it);
-        let (url, rest) = part.split_at(part.find(is_end).unwrap_or(part.len()));
-        let url = url.split('?').next().unwrap_or_default();
-        let (authority, path) = url.split_at(url.find('/').unwrap_or(url.len()));
-        let host = authority.rsplit('@').next().unwrap_or_default();
-        public.extend(["://", host, path, rest]);
-    }
-    public
 }
 
 #[derive(Serialize)]
@@ -227,7 +122,7 @@ pub(crate) fn summarize(regions: &[v1::Region]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
+    use std::time::{Duration, SystemTime};
 
     use super::*;
 
@@ -296,13 +191,5 @@ mod tests {
         print(&regions, Format::Table, &mut out).unwrap();
         let shown = String::from_utf8(out).unwrap() + &failures(&regions).collect::<String>();
         assert_eq!(shown.matches(r"a\x1b[2J\nb").count(), 3, "{shown}");
-    }
-
-    #[test]
-    fn reports_have_no_credentials() {
-        assert_eq!(public_place("s3://key:secret@bucket/a@b?token=x"), "s3://bucket/a@b");
-        let text = "PUT `https://me:pass@host:9000/b/c?sig=1`: 403, see http://host";
-        assert_eq!(without_credentials(text), "PUT `https://host:9000/b/c`: 403, see http://host");
-        assert!(std::path::Path::new(&public_place("backups")).is_absolute());
     }
 }

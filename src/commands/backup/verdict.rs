@@ -2,10 +2,10 @@
 
 use std::io::Write;
 
+use tombolo_archive::restore::missing_text;
 use tombolo_backup::{Contents, StoredNamespace, Summary};
 use tombolo_text::{Warning, printable};
 
-use super::policies::missing_text;
 use crate::consent::{Consequence, Harm};
 use crate::exit::Failure;
 use crate::io::Io;

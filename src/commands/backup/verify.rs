@@ -1,25 +1,40 @@
 //! `backup verify`: restores a backup in memory, and reports a success to the region, or damage of a continuous backup.
 
-use std::{collections::BTreeMap, io::Write, path::Path};
+use std::{collections::BTreeMap, io::Write, path::PathBuf};
 
-use tombolo_archive::Archive;
+use tombolo_archive::{Archive, reports, restore::is_incomplete};
 use tombolo_backup::{Backup, Contents, Identities, Summary, Verifier, choose};
 use tombolo_health::show::counted;
 use tombolo_text::printable;
 
-use super::{connect, notes::open_target, open, policies, shard_of, status, verdict};
+use super::{connect, notes::open_target, open, status, verdict};
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 
+/// Restores a backup in memory, and compares the result with the checksums of the region
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_long_help = "\
+Example:
+  tombolo backup verify /mnt/backups")]
+pub struct Verify {
+    /// A directory, or a URL such as s3://bucket/folder
+    #[arg(value_name = "PLACE")]
+    place: String,
+    /// The backup [default: the newest, preferably of the region's own cluster]
+    #[arg(value_name = "NAME")]
+    name: Option<String>,
+    /// The private key of an encrypted backup, in a file of age-keygen
+    #[arg(long, value_name = "FILE")]
+    identity: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) connection: Connection,
+}
+
 /// Needs no region. If one responds, it decides whose backup is the newest.
-pub(super) async fn verify(
-    place: &str,
-    name: Option<&str>,
-    identity: Option<&Path>,
-    connection: &Connection,
-    io: &mut Io,
-) -> Result<Exit, Failure> {
+pub(super) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> {
+    let Verify { place, name, identity, connection } = args;
+    let identity = identity.as_deref();
     let (target, region) = (open_target(place, io)?, connect(connection, None, io).await);
     let name = match name {
         Some(name) => name.to_owned(),
@@ -45,16 +60,15 @@ pub(super) async fn verify(
                 && (&cluster.cluster_id, &cluster.region) == (&summary.cluster_id, &summary.region)
                 && !summary.is_of_namesake(cluster)
             {
-                status::report(client, status::damaged(place, backup.name(), &failure), io).await?;
+                let report = reports::damaged(place, backup.name(), &failure.to_string());
+                status::report(client, report, io).await?;
             }
             return Err(failure);
         }
     };
     verdict::note_missing(&summary, io)?;
     verdict::note_deleted(&contents, io)?;
-    if policies::is_incomplete(&summary)
-        || contents.deleted().any(|deleted| contents.is_partial(deleted))
-    {
+    if is_incomplete(&summary) || contents.deleted().any(|deleted| contents.is_partial(deleted)) {
         writeln!(io.err, "{name} is undamaged, but lacks data of the region")?;
         return Ok(Exit::Other);
     }
@@ -86,7 +100,7 @@ pub(super) async fn verify(
             )?;
         }
         Ok((client, _)) => {
-            status::report(&client, status::verified(place, backup.name()), io).await?
+            status::report(&client, reports::verified(place, backup.name()), io).await?
         }
         Err(failure) => {
             writeln!(io.err, "not recorded in the region: {}", printable(&failure.to_string()))?;
@@ -103,7 +117,8 @@ async fn check(backup: &Backup<'_>, summary: &Summary, io: &mut Io) -> Result<Co
         let failed = |problem: String| {
             Failure::Other(format!("{name}, shard {shard}: {}", printable(&problem)))
         };
-        let (index, mut verifier) = (shard_of(backup, shard).await?, Verifier::default());
+        let index = backup.complete_shard(shard.0.into()).await?;
+        let mut verifier = Verifier::default();
         contents.read_shard(backup, &index, |message| verifier.add(message)).await?;
         for (namespace, count) in verifier.finish().map_err(failed)? {
             *records.entry(namespace).or_default() += count;

@@ -3,8 +3,7 @@
 use super::{day, days_until, warn_of_restricted_address};
 use crate::exit::Failure;
 use crate::io::Io;
-use crate::lines::escape;
-use crate::output::{Format, json_list, table};
+use crate::output::{Format, escape, json_list, table};
 use serde::Serialize;
 use std::io::Write;
 use std::path::{Path, PathBuf};

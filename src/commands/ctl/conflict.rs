@@ -11,10 +11,9 @@ use crate::connection::Connection;
 use crate::data::{print_write_outcome, read_value};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::lines::escape;
 use crate::output::{
-    Format, KeyEncoding, KeyJson, MessageJson, VersionJson, base64, fail_if_unreachable, json,
-    json_list, label, show_instant, show_time, show_value, table, table_with_optional,
+    Format, KeyEncoding, KeyJson, MessageJson, VersionJson, base64, escape, fail_if_unreachable,
+    json, json_list, label, show_instant, show_time, show_value, table, table_with_optional,
     version_json,
 };
 use crate::session_file::SessionOptions;

@@ -28,7 +28,7 @@ use self::change::{Change, Changer, Consent};
 pub(super) use self::index::{IndexCommand, index};
 use self::settings::Settings;
 pub(super) use self::show::policy_json;
-pub(super) use self::status::{delete_and_wait, is_gone, report};
+pub(super) use self::status::{is_gone, report};
 use self::values::save_attachments;
 pub(super) use self::values::{Values, show_values};
 use crate::connection::Connection;
@@ -236,14 +236,10 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
                 Failure::Usage(format!("`{name}` has no version {to}; `history` lists them"))
             })?;
             // Without a value, the present one would stay.
-            policy.get_or_insert_default().require_encryption.get_or_insert(false);
-            policy
-                .get_or_insert_default()
-                .replication
-                .get_or_insert_default()
-                .max_lag
-                .get_or_insert_default();
-            policy.get_or_insert_default().indexes.get_or_insert_default();
+            let settings = policy.get_or_insert_default();
+            settings.require_encryption.get_or_insert(false);
+            settings.replication.get_or_insert_default().max_lag.get_or_insert_default();
+            settings.indexes.get_or_insert_default();
             let wanted = v1::Namespace { name: name.clone(), policy, hold, ..Default::default() };
             consent.check(&client, &wanted, change, io).await?;
             let mut change = change.clone();

@@ -2,11 +2,11 @@
 
 use super::Dump;
 use crate::exit::Failure;
-use crate::lines::{LineFormat, Record};
 use crate::stored::{Remark, StoredRecord};
 use bytes::Bytes;
 use std::io::Write;
 use tombolo_core::element::Kind;
+use tombolo_load::lines::{LineFormat, Record};
 use tombolo_text::{Warning, printable};
 
 pub(super) struct Losses {

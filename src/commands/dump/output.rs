@@ -4,12 +4,14 @@
 //! So a dump that fails leaves the earlier one, and `--resume` continues the unfinished file.
 //! Until then, `FILE.tombolo-args` names its region, and the options that decide its content.
 
-use crate::lines::{Compression, LineFormat, RECORD_BYTES_MAX, Record, is_stream, record_too_long};
 use flate2::write::GzEncoder;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
+use tombolo_load::lines::{
+    Compression, LineFormat, RECORD_BYTES_MAX, Record, is_stream, record_too_long,
+};
 use tombolo_text::{SMALL_FILE_BYTES_MAX, read_text};
 
 const UNFINISHED_SUFFIX: &str = ".tombolo-dump";

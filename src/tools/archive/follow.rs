@@ -34,19 +34,19 @@ pub struct Round {
     pub failure: Option<Error>,
 }
 
-pub struct FollowOptions {
+pub(crate) struct FollowOptions {
     /// The name under which the region keeps its change log for the follower.
-    pub reader: String,
+    pub(crate) reader: String,
     /// How often the caller asks [`Follower::needs_round`].
-    pub interval: Duration,
+    pub(crate) interval: Duration,
 }
 
-pub struct Follower<'a> {
+pub(crate) struct Follower<'a> {
     target: &'a Target,
     reader: String,
-    pub chain: Chain<'a>,
+    pub(crate) chain: Chain<'a>,
     /// The size of the chain's segments.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// The index of the next segment, as far as it is known.
     next: SegmentIndex,
     position: Position,
@@ -80,7 +80,7 @@ impl<'a> Follower<'a> {
     ///
     /// # Errors
     /// If the place cannot be read, or that chain [is damaged](Error::is_damage).
-    pub async fn resume(
+    pub(crate) async fn resume(
         target: &'a Target,
         region: &Begin,
         map: &ShardMap,
@@ -123,7 +123,7 @@ impl<'a> Follower<'a> {
     ///
     /// # Errors
     /// If a shard cannot be read, or the place cannot be written.
-    pub async fn begin(
+    pub(crate) async fn begin(
         target: &'a Target,
         client: &Client,
         region: Begin,
@@ -143,7 +143,7 @@ impl<'a> Follower<'a> {
     ///
     /// # Errors
     /// If the place cannot be written.
-    pub async fn roll(&mut self, region: Begin) -> Result<(), Error> {
+    pub(crate) async fn roll(&mut self, region: Begin) -> Result<(), Error> {
         (self.chain, self.bytes) = (Chain::begin(self.target, region, self.next.number).await?, 0);
         self.base_objects.clear();
         self.schedule.note_check(Instant::now(), 0);
@@ -151,18 +151,18 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    pub fn age(&self) -> Duration {
+    pub(crate) fn age(&self) -> Duration {
         self.target.now().duration_since(self.chain.begun()).unwrap_or_default()
     }
 
     /// Makes the next rounds follow soon, as after a change.
-    pub fn wake(&mut self) {
+    pub(crate) fn wake(&mut self) {
         self.schedule.wake();
     }
 
     /// Whether the region has changes, or it is time to record that it has none. This asks neither the place nor other
     /// regions.
-    pub async fn needs_round(&self, client: &Client) -> bool {
+    pub(crate) async fn needs_round(&self, client: &Client) -> bool {
         if self.schedule.is_segment_due(Instant::now()) {
             return true;
         }
@@ -182,7 +182,7 @@ impl<'a> Follower<'a> {
     ///
     /// # Errors
     /// If the place cannot be read, or the chain [is damaged](Error::is_damage).
-    pub async fn check(&mut self, base: Option<&str>) -> Result<bool, Error> {
+    pub(crate) async fn check(&mut self, base: Option<&str>) -> Result<bool, Error> {
         let segments = self.next.number - self.chain.first();
         if !self.schedule.is_check_due(Instant::now(), segments) {
             // Values must not gather in a chain that was deleted.
@@ -202,7 +202,7 @@ impl<'a> Follower<'a> {
     ///
     /// # Errors
     /// If the place cannot be written, or a namespace requires encryption and the chain has none.
-    pub async fn round(&mut self, client: &Client) -> Result<Option<Round>, Error> {
+    pub(crate) async fn round(&mut self, client: &Client) -> Result<Option<Round>, Error> {
         let (mut position, mut horizons, mut index) =
             (self.position.clone(), self.horizons.clone(), self.next.clone());
         let (mut round, mut changes, mut is_full) =
@@ -336,7 +336,7 @@ pub async fn check_encryption(client: &Client, region: &Begin) -> Result<(), Err
                 "namespace `{}` requires encryption, so its changes need --encrypt-to",
                 namespace.name
             );
-            return Err(Error::Refused(text));
+            return Err(Error::Usage(text));
         }
     }
     Ok(())

@@ -1,12 +1,14 @@
 //! A region's history outside the region: a backup, and the changes that have followed it.
 //!
-//! * [`Follower`] adds the changes to a [`Chain`](tombolo_backup::Chain).
+//! * [`create`] makes a backup, and [`restore`] brings it back. [`reports`] tell the region about them.
+//! * [`continuous`] adds the changes to a [`Chain`](tombolo_backup::Chain).
 //! * [`Archive`] says which times they prove complete, and [`rebuild`] makes an ordinary backup of such a time.
 //! * [`undo`] computes what each key would be without some writes, and writes the difference.
 //!
 //! Invariants:
 //! * A gap or damage causes a refusal, never wrong data.
 //! * Keys and values reach temporary files only encrypted, with a key that exists only in memory.
+//! * Progress and warnings go to [`Target::note`].
 //! * Memory use depends on the number of writes that are undone, and not on the size of the data.
 //!
 //! Not here: the stored formats (`tombolo-backup`), and the commands (`tombolo-commands`).
@@ -14,11 +16,15 @@
 mod archive;
 mod as_of;
 mod base;
+pub mod continuous;
+pub mod create;
 mod follow;
 mod horizon;
 mod log;
 mod position;
 mod rebuild;
+pub mod reports;
+pub mod restore;
 mod spool;
 #[cfg(test)]
 mod testing;
@@ -27,11 +33,15 @@ pub mod undo;
 use std::time::{Duration, SystemTime};
 
 pub use archive::{Archive, Period};
-pub use follow::{FollowOptions, Follower, Round, check_encryption};
+pub use follow::{Round, check_encryption};
 pub use rebuild::{Rebuilt, RestoreAt, rebuild};
 pub use tombolo_backup::millis;
-use tombolo_backup::{BackupError, Target};
-use tombolo_core::DecodeError;
+use tombolo_backup::{BackupError, Target, shard_map};
+use tombolo_client::{Status, proto::GetClusterResponse};
+use tombolo_core::{DecodeError, split::ShardMap};
+
+/// The reason of a call to a shard that its children have replaced.
+const SHARD_SPLIT: &str = "SHARD_SPLIT";
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -39,6 +49,12 @@ pub enum Error {
     Backup(#[from] BackupError),
     #[error(transparent)]
     Client(#[from] tombolo_client::Error),
+    /// An error of the client, with the key or the step at which it occurred.
+    #[error("{place}: {error}")]
+    ClientAt { place: String, error: tombolo_client::Error },
+    /// The export of a shard has ended early.
+    #[error("the backup is incomplete: {}; repeat the command", .0.message())]
+    ExportEnded(Status),
     #[error("cannot use a temporary file in {folder}: {0}; TMPDIR names another directory", folder = std::env::temp_dir().display())]
     Temporary(#[from] std::io::Error),
     #[error("the archive is damaged: {0}")]
@@ -49,6 +65,11 @@ pub enum Error {
     /// Another region is unreachable or behind, or another undo is running.
     #[error("{0}")]
     Waiting(String),
+    /// The options or the region do not suit the backup.
+    #[error("{0}")]
+    Usage(String),
+    #[error("{0}")]
+    Other(String),
 }
 
 impl From<DecodeError> for Error {
@@ -67,6 +88,10 @@ impl Error {
     pub fn is_gap(&self) -> bool {
         matches!(self, Self::Client(error) if error.reason() == Some("CHANGES_MISSING"))
     }
+}
+
+fn map_of_region(cluster: &GetClusterResponse) -> ShardMap {
+    shard_map(cluster.founding_shard_count, &cluster.shard_ids)
 }
 
 pub fn instant(ms: u64) -> SystemTime {

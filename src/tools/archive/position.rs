@@ -7,7 +7,7 @@ use tombolo_client::Client;
 use tombolo_core::{NamespaceId, ShardId, VersionVector, split::ShardTree};
 use tombolo_proto::v1::{ExportChangesRequest, ExportChangesResponse};
 
-use crate::Error;
+use crate::{Error, SHARD_SPLIT};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Position {
@@ -123,9 +123,7 @@ impl Position {
         let is_catalog = shard_id(shard) == self.tree.catalog() && request.namespace_id.is_none();
         let request = ExportChangesRequest { shard, cursors: cursors.collect(), ..request.clone() };
         let response = match client.admin().export_changes(request).await {
-            Err(error)
-                if error.reason() == Some("SHARD_SPLIT") && self.split(shard, is_catalog) =>
-            {
+            Err(error) if error.reason() == Some(SHARD_SPLIT) && self.split(shard, is_catalog) => {
                 return Ok(None);
             }
             response => response?,

@@ -5,12 +5,13 @@
 
 use std::io::Write;
 
+use tombolo_archive::restore::check_copy;
 use tombolo_backup::StoredNamespace;
 use tombolo_client::{Client, Error, proto as v1};
 use tombolo_core::Rule;
 
 use super::RestoreAs;
-use crate::backup::{TIMEOUT, policies::check_copy};
+use crate::backup::TIMEOUT;
 use crate::consent::{Consequence, Harm};
 use crate::ctl::waiting::Waiting;
 use crate::exit::Failure;
@@ -136,21 +137,13 @@ async fn create(
         policy.labels.extend(labels.clone());
     }
     let mut first = v1::Namespace { policy: placed, ..wanted.clone() };
-    let unlabelled = first.clone();
     if !labels.is_empty() {
         let regions = Some(v1::Holders { all: true, names: Vec::new() });
         let policy =
             first.policy.get_or_insert(v1::NamespacePolicy { regions, ..Default::default() });
         policy.labels.extend(labels);
     }
-    let created = match client.admin().create(first, 0).await {
-        // A cluster that knows no policies knows no erasures either.
-        Err(error) if error.reason() == Some("UPGRADE_NEEDED") && wanted.policy.is_none() => {
-            client.admin().create(unlabelled, 0).await
-        }
-        created => created,
-    };
-    created.map_err(|error| Failure::Client { place, error })?;
+    client.admin().create(first, 0).await.map_err(|error| Failure::Client { place, error })?;
     writeln!(io.err, "created namespace `{new}` with the rule of `{name}`")?;
     Ok(wanted.policy.is_some().then_some(wanted))
 }

@@ -5,7 +5,7 @@ use std::{io::Write as _, time::Duration};
 use tombolo_client::{Admin, Client, Error, proto as v1};
 use tombolo_text::{Warning, printable};
 
-use super::show::Outcome;
+use super::show;
 use crate::connection::Connection;
 use crate::consent::Harm;
 use crate::ctl::waiting::Waiting;
@@ -352,8 +352,8 @@ impl<'a> Changer<'a> {
         io: &mut Io,
     ) -> Result<(), Failure> {
         print_warnings(&plan, io)?;
-        let outcome = Outcome { namespace, plan, is_dry_run: self.options.dry_run };
-        outcome.print(self.options.connection.format(io), &mut io.out)?;
+        let format = self.options.connection.format(io);
+        show::outcome(&namespace, &plan, self.options.dry_run, format, &mut io.out)?;
         Ok(io.out.flush()?)
     }
 

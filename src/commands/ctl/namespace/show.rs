@@ -10,10 +10,9 @@ use tombolo_text::{Warning, printable};
 
 use super::values::show_values;
 use crate::ctl::NamespaceJson;
-use crate::lines::escape;
 use crate::output::{
-    Format, KeyEncoding, KeyJson, MessageJson, VersionJson, json, json_list, label, show_time,
-    show_timestamp, show_value, table, table_with_optional, version_json,
+    Format, KeyEncoding, KeyJson, MessageJson, VersionJson, escape, json, json_list, label,
+    show_time, show_timestamp, show_value, table, table_with_optional, version_json,
 };
 use crate::watch::{ElementJson, element_json, part};
 
@@ -29,13 +28,6 @@ pub(crate) fn policy_json(policy: &v1::NamespacePolicy) -> MessageJson {
     MessageJson::coarse(&with_defaults(policy.clone()))
 }
 
-/// A change that was made, or that a dry run would make.
-pub(super) struct Outcome {
-    pub(super) namespace: v1::Namespace,
-    pub(super) plan: v1::PolicyPlan,
-    pub(super) is_dry_run: bool,
-}
-
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct OutcomeJson {
@@ -48,46 +40,47 @@ struct OutcomeJson {
     trials: Vec<MessageJson>,
 }
 
-impl Outcome {
-    pub(super) fn print(&self, format: Format, out: &mut dyn Write) -> std::io::Result<()> {
-        let Self { namespace, plan, is_dry_run } = self;
-        if format.is_json() {
-            return json(out, format, &self.json());
-        }
-        let mut lines: Vec<_> =
-            (1..).zip(&plan.steps).map(|(number, step)| format!("step {number}: {step}")).collect();
-        let (name, version) = (&namespace.name, namespace.policy_version);
-        if plan.steps.is_empty() {
-            lines.push(format!("{name} is unchanged, at version {version}"));
-        } else if *is_dry_run {
-            lines.extend(plan.regions.iter().map(describe_change));
-            lines.extend(plan.trials.iter().map(|trial| trial.summary.clone()));
-            let flags = [(plan.needs_erase, "--erase"), (plan.needs_move_home, "--move-home")];
-            let flags = flags.into_iter().chain([
-                (plan.needs_drop_indexes(), "--drop-indexes"),
-                (plan.steps.len() > 1, "--wait"),
-            ]);
-            let flags: Vec<_> = flags.filter(|it| it.0).map(|it| it.1).collect();
-            lines.push(match flags.is_empty() {
-                true => "dry run: nothing changed".to_owned(),
-                false => format!("dry run: nothing changed; the change needs {}", flags.join(" ")),
-            });
-        } else {
-            lines.push(format!("{name} is at version {version}, with etag {}", namespace.etag));
-        }
-        lines.iter().try_for_each(|line| writeln!(out, "{}", printable(line)))
-    }
-
-    fn json(&self) -> OutcomeJson {
-        OutcomeJson {
-            trials: self.plan.trials.iter().map(MessageJson::new).collect(),
-            namespace: (&self.namespace).into(),
-            dry_run: self.is_dry_run,
-            changed: !self.plan.steps.is_empty(),
-            plan: MessageJson::coarse(&self.plan)
+/// Prints a change that was made, or that a dry run would make.
+pub(super) fn outcome(
+    namespace: &v1::Namespace,
+    plan: &v1::PolicyPlan,
+    is_dry_run: bool,
+    format: Format,
+    out: &mut dyn Write,
+) -> std::io::Result<()> {
+    if format.is_json() {
+        let outcome = OutcomeJson {
+            trials: plan.trials.iter().map(MessageJson::new).collect(),
+            namespace: namespace.into(),
+            dry_run: is_dry_run,
+            changed: !plan.steps.is_empty(),
+            plan: MessageJson::coarse(plan)
                 .only("steps regions warnings needsErase needsMoveHome needsDropIndexes"),
-        }
+        };
+        return json(out, format, &outcome);
     }
+    let mut lines: Vec<_> =
+        (1..).zip(&plan.steps).map(|(number, step)| format!("step {number}: {step}")).collect();
+    let (name, version) = (&namespace.name, namespace.policy_version);
+    if plan.steps.is_empty() {
+        lines.push(format!("{name} is unchanged, at version {version}"));
+    } else if is_dry_run {
+        lines.extend(plan.regions.iter().map(describe_change));
+        lines.extend(plan.trials.iter().map(|trial| trial.summary.clone()));
+        let flags = [(plan.needs_erase, "--erase"), (plan.needs_move_home, "--move-home")];
+        let flags = flags.into_iter().chain([
+            (plan.needs_drop_indexes(), "--drop-indexes"),
+            (plan.steps.len() > 1, "--wait"),
+        ]);
+        let flags: Vec<_> = flags.filter(|it| it.0).map(|it| it.1).collect();
+        lines.push(match flags.is_empty() {
+            true => "dry run: nothing changed".to_owned(),
+            false => format!("dry run: nothing changed; the change needs {}", flags.join(" ")),
+        });
+    } else {
+        lines.push(format!("{name} is at version {version}, with etag {}", namespace.etag));
+    }
+    lines.iter().try_for_each(|line| writeln!(out, "{}", printable(line)))
 }
 
 fn describe_change(change: &v1::RegionChange) -> String {

@@ -58,17 +58,3 @@ pub(crate) async fn is_gone(client: &Client, name: &str) -> bool {
             Err(Error::NotFound { .. })
         )
 }
-
-pub(crate) async fn delete_and_wait(
-    client: &Client,
-    connection: &Connection,
-    name: &str,
-    etag: Option<String>,
-    io: &mut Io,
-) -> Result<(), Failure> {
-    let admin = client.admin();
-    // The name may be used again at once, so the proof is that of the number.
-    let namespace = admin.get_namespace(name).await?;
-    admin.delete_namespace(name, etag.or(Some(namespace.etag))).await?;
-    report(client, connection, &format!("#{}", namespace.id), true, io).await
-}

@@ -63,9 +63,9 @@ pub(super) fn read(
         let label = row.iter().find(|cell| !cell.is_empty()).unwrap_or_default();
         let cells = row.iter().enumerate().filter(|&(index, _)| index != layout.key);
         if !layout.is_dump() && totals.fits(label, cells.map(|(_, cell)| cell)) {
-            totals.hold(rows.record_line(), record);
+            totals.hold(rows.source().record_line, record);
         } else {
-            sink.record(rows.record_line(), record)?;
+            sink.record(rows.source().record_line, record)?;
         }
         records += 1;
     }

@@ -6,8 +6,7 @@
 
 use super::json::{JsonSibling, list, problem_of};
 use super::record::{Expiry, Record, parse_kind};
-use super::{escape, unescape_with};
-use crate::output::show_instant;
+use super::{escape, show_instant, unescape_with};
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -12,20 +12,19 @@ use tombolo_client::{Client, proto as v1};
 use tombolo_core::Rule;
 use tombolo_text::printable;
 
-use crate::consent::{Consequence, Harm};
-use crate::exit::Failure;
+use crate::Error;
 
 /// A new region records its release level shortly after its start.
 const LEVEL_ATTEMPTS: u32 = 40;
 const LEVEL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Whether a backup lacks a namespace that its region holds.
-pub(super) fn is_incomplete(summary: &Summary) -> bool {
+pub fn is_incomplete(summary: &Summary) -> bool {
     summary.policies.values().any(|it| it.missing && it.holders.contains(&summary.region))
 }
 
 /// Says that a backup lacks a namespace, and which regions have it; `None` if it is not missing.
-pub(super) fn missing_text(summary: &Summary, name: &str) -> Option<String> {
+pub fn missing_text(summary: &Summary, name: &str) -> Option<String> {
     let holders = &summary.policies.get(name).filter(|it| it.missing)?.holders;
     let region = &summary.region;
     let others: Vec<_> = holders.iter().filter(|&it| it != region).cloned().collect();
@@ -42,12 +41,12 @@ pub(super) fn missing_text(summary: &Summary, name: &str) -> Option<String> {
 }
 
 /// Checks that a namespace of a backup may be written to the namespace `target`, through this region.
-pub(super) fn check_copy(
+pub fn check_copy(
     source: &StoredNamespace,
     target: &v1::Namespace,
     region: &str,
     rehome: bool,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let (name, new, policy) = (&source.name, &target.name, target.policy.clone());
     if source.policy.as_ref().is_some_and(|policy| policy.require_encryption)
         && !policy.as_ref().is_some_and(v1::NamespacePolicy::require_encryption)
@@ -81,7 +80,7 @@ pub(super) fn check_copy(
 }
 
 /// Waits briefly until the region has the release level that a backup needs.
-pub(super) async fn wait_for_level(client: &Client, summary: &Summary) -> Result<(), Failure> {
+pub(super) async fn wait_for_level(client: &Client, summary: &Summary) -> Result<(), Error> {
     let Some(needed) = summary.level else { return Ok(()) };
     let catalog = summary.shard_map().tree().catalog();
     for _ in 0..LEVEL_ATTEMPTS {
@@ -111,15 +110,15 @@ pub(super) struct Policies(BTreeMap<u32, BTreeMap<u32, v1::NamespaceCut>>);
 
 /// What a restore does with the namespaces that have a policy.
 #[derive(Default)]
-pub(super) struct Plan {
+pub struct Plan {
     /// The policies that every shard records first.
     pub(super) recorded: Vec<v1::NamespaceCut>,
     /// The namespaces of which nothing is sent.
     pub(super) left_out: BTreeSet<u32>,
-    /// What the operator must accept first.
-    pub(super) harms: Vec<Consequence>,
+    /// The losses that the operator must accept first.
+    pub losses: Vec<String>,
     /// What the operator must know afterwards.
-    pub(super) notes: Vec<String>,
+    pub notes: Vec<String>,
 }
 
 impl Policies {
@@ -139,7 +138,7 @@ impl Policies {
         summary: &Summary,
         contents: &Contents,
         to: Destination<'_>,
-    ) -> Result<Plan, Failure> {
+    ) -> Result<Plan, Error> {
         if to.rehome && to.has_peers {
             return Err(usage(
                 "--rehome is for a new cluster; in this one, change holders and homes with `tombolo \
@@ -215,11 +214,11 @@ impl Plan {
         let has_other_home = policy.homes.iter().any(|home| home != region);
         if policy.missing {
             self.left_out.insert(cut.namespace_id);
-            self.harms.push(Harm::Loss.of(format!(
+            self.losses.push(format!(
                 "the backup lacks namespace `{name}` (held by {holders}), which then has no \
                  holder and refuses requests: give it holders with `tombolo ctl namespace apply`, and \
                  restore a holder's backup with `-n {name} --as {name}`"
-            )));
+            ));
         } else if !rehome && !is_holder(&policy, region) {
             return Err(format!("`{name}` was held by {holders}"));
         } else if !rehome && has_other_home {
@@ -252,6 +251,6 @@ fn list(regions: &[String]) -> String {
 }
 
 /// The text may quote a backup.
-fn usage(text: &str) -> Failure {
-    Failure::Usage(printable(text).into_owned())
+fn usage(text: &str) -> Error {
+    Error::Usage(printable(text).into_owned())
 }

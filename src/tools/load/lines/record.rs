@@ -10,27 +10,27 @@ pub(crate) const UNIX_TIMES: Range<f64> = 1e9..1e10;
 
 /// A key with its value, or with one element of its typed value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Record {
-    pub(crate) key: Bytes,
+pub struct Record {
+    pub key: Bytes,
     /// For a counter its sum in decimal digits, for a flag `true`, for a set one member.
-    pub(crate) value: Bytes,
-    pub(crate) expiry: Option<Expiry>,
+    pub value: Bytes,
+    pub expiry: Option<Expiry>,
     /// `None` leaves the type to the rule of the namespace.
-    pub(crate) kind: Option<Kind>,
+    pub kind: Option<Kind>,
     /// The path of a field in a map.
-    pub(crate) field: Vec<String>,
+    pub field: Vec<String>,
     /// Older concurrent values with their expiry times, from the oldest.
-    pub(crate) siblings: Vec<(Bytes, Option<SystemTime>)>,
+    pub siblings: Vec<(Bytes, Option<SystemTime>)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Expiry {
+pub enum Expiry {
     At(SystemTime),
     After(Duration),
 }
 
 impl Record {
-    pub(crate) fn new(key: Bytes, value: Bytes) -> Self {
+    pub fn new(key: Bytes, value: Bytes) -> Self {
         Self { key, value, ..Self::default() }
     }
 
@@ -42,7 +42,7 @@ impl Record {
     }
 
     /// Orders the records of a dump as the server orders keys and elements.
-    pub(crate) fn position(&self) -> (Bytes, Vec<u8>) {
+    pub fn position(&self) -> (Bytes, Vec<u8>) {
         let Some(kind) = self.kind else { return (self.key.clone(), Vec::new()) };
         let path: Vec<Bytes> = self.field.iter().cloned().map(Bytes::from).collect();
         let mut element = element::kind_prefix(b"", &path, kind);

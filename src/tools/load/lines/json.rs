@@ -1,7 +1,7 @@
 //! A record as a JSON object.
 
 use super::record::{Expiry, Record, parse_expires, parse_kind};
-use crate::output::{show_instant, text_or_base64, unbase64};
+use super::{show_instant, text_or_base64, unbase64};
 use bytes::Bytes;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};

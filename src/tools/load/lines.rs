@@ -5,31 +5,41 @@
 //! instead of `key` and `value` for bytes that are not UTF-8. The encoding of a record is unique,
 //! so that dumps can be compared bytewise.
 //!
-//! Not here: the files of other programs (`load/`).
+//! Not here: the files of other programs (the rest of this crate).
 
 mod json;
 mod name;
 mod record;
 mod row;
 
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use base64::{Engine, alphabet};
 use bytes::Bytes;
+use std::time::SystemTime;
 
 pub(crate) use json::{JsonLine, problem_of};
-pub(crate) use name::{Compression, FileType, is_stream};
-pub(crate) use record::{Expiry, Record, UNIX_TIMES};
+pub use name::{Compression, FileType, is_stream};
+pub(crate) use record::UNIX_TIMES;
+pub use record::{Expiry, Record};
 pub(crate) use row::{COLUMNS, read as read_row};
 
 /// Maximum size of a record in a file. Fits the largest value that a node can accept, with six bytes
 /// for each, as in `\u0000`.
-pub(crate) const RECORD_BYTES_MAX: usize = 100 << 20;
+pub const RECORD_BYTES_MAX: usize = 100 << 20;
 
-pub(crate) fn record_too_long() -> std::io::Error {
+/// Accepts input with or without it.
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &alphabet::STANDARD,
+    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
+);
+
+pub fn record_too_long() -> std::io::Error {
     let mebibytes = RECORD_BYTES_MAX >> 20;
     std::io::Error::other(format!("the record exceeds the limit of {mebibytes} MiB"))
 }
 
 /// Names a key in a message.
-pub(crate) fn name_key(key: &[u8]) -> String {
+pub fn name_key(key: &[u8]) -> String {
     const SHOWN_BYTES_MAX: usize = 256;
     let (shown, rest) = key.split_at(key.len().min(SHOWN_BYTES_MAX));
     let more = if rest.is_empty() { "" } else { "…" };
@@ -49,7 +59,7 @@ pub enum LineFormat {
 
 impl LineFormat {
     /// What precedes the records.
-    pub(crate) const fn header(self) -> &'static str {
+    pub const fn header(self) -> &'static str {
         match self {
             Self::Jsonl | Self::Tsv => "",
             Self::Csv => row::HEADER,
@@ -57,7 +67,7 @@ impl LineFormat {
     }
 
     /// Appends the encoded record, with its newline.
-    pub(crate) fn write(self, record: &Record, line: &mut Vec<u8>) {
+    pub fn write(self, record: &Record, line: &mut Vec<u8>) {
         match self {
             // Serializing strings cannot fail.
             Self::Jsonl => {
@@ -83,7 +93,7 @@ impl LineFormat {
     ///
     /// # Errors
     /// A description of the problem, without its position.
-    pub(crate) fn read(self, line: &[u8]) -> Result<Record, String> {
+    pub fn read(self, line: &[u8]) -> Result<Record, String> {
         match self {
             Self::Jsonl => {
                 let line: JsonLine = serde_json::from_slice(line).map_err(|it| problem_of(&it))?;
@@ -116,8 +126,29 @@ pub(crate) fn is_tsv_header(line: &[u8]) -> bool {
     names(b"key") && (names(b"value") || 2 < cells().count())
 }
 
-/// Encodes any bytes as one line of printable text. [`unescape`] is the inverse.
-pub(crate) fn escape(bytes: &[u8]) -> String {
+/// Returns the bytes as text, or in base64 if they are not UTF-8.
+pub fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
+    match tombolo_json::text_or_base64(bytes) {
+        Ok(text) => (Some(text.to_owned()), None),
+        Err(base64) => (None, Some(base64)),
+    }
+}
+
+/// Formats a time in RFC 3339, in UTC.
+pub fn show_instant(time: SystemTime) -> String {
+    humantime::format_rfc3339_millis(tombolo_text::clamp_time(time)).to_string()
+}
+
+/// Decodes standard base64, with or without padding.
+///
+/// # Errors
+/// If the text is not base64.
+pub fn unbase64(text: &str) -> Result<Bytes, base64::DecodeError> {
+    BASE64.decode(text.trim()).map(Bytes::from)
+}
+
+/// Encodes any bytes as one line of printable text. `unescape` is the inverse.
+pub fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {

@@ -64,11 +64,6 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// The line in which the last row begins.
-    pub(super) fn record_line(&self) -> u64 {
-        self.source().record_line
-    }
-
     /// Its current record is the last row, as the file has it.
     pub(super) fn source(&self) -> &Source {
         self.reader.get_ref().source

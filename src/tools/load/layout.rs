@@ -75,7 +75,7 @@ impl Sample {
         let mut sample = Self { dialect, rows: Vec::new(), problem: None };
         while sample.rows.len() <= TITLE_ROWS_MAX && sample.problem.is_none() {
             let row = reader.next();
-            let line = reader.record_line();
+            let line = reader.source().record_line;
             let is_quoted = reader.source().record.starts_with(b"\"");
             match row {
                 Ok(Some(cells)) => sample.rows.push(SampleRow { cells, line, is_quoted }),

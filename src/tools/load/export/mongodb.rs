@@ -28,7 +28,7 @@ fn unwrapped(members: &[(String, Json)]) -> Option<Json> {
         ("$binary", binary) => match (binary.get("subType")?, binary.get("base64")?) {
             (Json::Text(kind), Json::Text(text)) if kind == "04" => {
                 let digits =
-                    hex::encode(crate::output::unbase64(text).ok().filter(|it| it.len() == 16)?);
+                    hex::encode(crate::lines::unbase64(text).ok().filter(|it| it.len() == 16)?);
                 let parts = [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| &digits[range]);
                 Some(Json::Text(parts.join("-")))
             }

@@ -1,8 +1,7 @@
 //! Reads key TAB value, and refuses lines that look like something else, unless an option says what they are.
 
-use super::LoadFormat;
 use super::layout::is_named;
-use super::options::{Allow, InputOptions};
+use super::options::{Allow, InputOptions, LoadFormat};
 use super::readings::BACKSLASH;
 use super::sink::{Sink, Stop, refuse};
 use super::source::{MARK, Source};

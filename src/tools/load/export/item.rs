@@ -2,10 +2,9 @@
 
 use super::mongodb::key_digits;
 use super::tree::Json;
-use crate::lines::{Expiry, Record, UNIX_TIMES};
-use crate::load::options::{Allow, InputOptions, LoadFormat};
-use crate::load::sink::{Sink, Stop};
-use crate::output::unbase64;
+use crate::lines::{Expiry, Record, UNIX_TIMES, unbase64};
+use crate::options::{Allow, InputOptions, LoadFormat};
+use crate::sink::{Sink, Stop};
 use std::cell::Cell;
 use std::time::{Duration, SystemTime};
 
@@ -193,13 +192,13 @@ fn field_of<'a>(item: &'a Json, name: &str) -> Result<&'a Json, String> {
 
 fn fields(item: &Json) -> String {
     let names = item.members().iter().map(|(name, _)| name.as_str());
-    format!("its fields are {}", crate::load::layout::show(names))
+    format!("its fields are {}", crate::layout::show(names))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load::{export, source::Source};
+    use crate::{export, source::Source};
     use clap::{Args, FromArgMatches};
 
     impl Sink for Option<Expiry> {

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use tombolo_client::{BulkWriter, FailedWrite, Operations};
 use tombolo_core::{Rule, element::Kind};
 
-pub(super) enum Change {
+pub enum Change {
     Put(Bytes, Option<Expiry>),
     PutSiblings(Vec<(Bytes, Option<SystemTime>)>),
     Mutate(Operations),
@@ -75,11 +75,7 @@ impl Change {
     }
 
     /// Cancel safe, as the calls of the writer are.
-    pub(super) async fn write(
-        self,
-        key: Bytes,
-        writer: &mut BulkWriter,
-    ) -> Result<(), FailedWrite> {
+    pub async fn write(self, key: Bytes, writer: &mut BulkWriter) -> Result<(), FailedWrite> {
         match self {
             Self::Put(value, None) => writer.put(key, value).await,
             Self::Put(value, Some(Expiry::At(time))) => writer.put_until(key, value, time).await,

@@ -5,10 +5,10 @@
 
 use super::item::Items;
 use super::tree::Json;
-use crate::load::options::InputOptions;
-use crate::load::rows::{COLUMNS_MAX, check_size_as_json, too_many_cells};
-use crate::load::sink::{Sink, Stop};
-use crate::load::source::{MARK, Source};
+use crate::options::InputOptions;
+use crate::rows::{COLUMNS_MAX, check_size_as_json, too_many_cells};
+use crate::sink::{Sink, Stop};
+use crate::source::{MARK, Source};
 use std::io::BufRead;
 
 const ONE_LAYER: &str =
@@ -18,7 +18,7 @@ const OTHER_DIALECT: &str = "cqlsh does not write these quotes and backslashes w
                              the table without QUOTE and ESCAPE, or as JSON for --format json --key-field";
 const HEADER: &str = "export the table WITH HEADER = true, or use --no-header";
 
-pub(in crate::load) fn read(
+pub(crate) fn read(
     source: &mut Source,
     options: &InputOptions,
     sink: &mut dyn Sink,

@@ -4,19 +4,19 @@ use super::LineFormat;
 use std::path::Path;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Compression {
+pub enum Compression {
     Gzip,
     Zstd,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FileType {
-    pub(crate) format: Option<LineFormat>,
-    pub(crate) compression: Option<Compression>,
+pub struct FileType {
+    pub format: Option<LineFormat>,
+    pub compression: Option<Compression>,
 }
 
 impl FileType {
-    pub(crate) fn of(file: &Path) -> Self {
+    pub fn of(file: &Path) -> Self {
         let name = file.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
         let mut extensions = name.split('.').skip(1).collect::<Vec<_>>();
         let compression = match extensions.last() {
@@ -36,7 +36,7 @@ impl FileType {
 }
 
 /// Whether a path names an open stream of this process, next to which no file can be created.
-pub(crate) fn is_stream(file: &Path) -> bool {
+pub fn is_stream(file: &Path) -> bool {
     let streams = ["/dev/fd", "/dev/stdin", "/dev/stdout", "/dev/stderr", "/proc"];
     file.as_os_str() == "-" || streams.iter().any(|stream| file.starts_with(stream))
 }

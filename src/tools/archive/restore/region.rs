@@ -1,25 +1,29 @@
 //! The shards of the region in which a backup is restored. They may split until the restore has begun.
 
-use std::{collections::BTreeMap, io::Write, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
-use tombolo_client::{Client, Error, proto as v1};
+use tokio::time::{Instant, sleep};
+use tombolo_backup::Target;
+use tombolo_client::{Client, proto as v1};
 use tombolo_core::{ShardId, split::ShardMap};
 
-use crate::backup::{SHARD_SPLIT, TIMEOUT, import_request, map_of_region};
-use crate::ctl::waiting::Waiting;
-use crate::exit::Failure;
-use crate::io::Io;
+use super::import_request;
+use crate::{Error, SHARD_SPLIT, map_of_region};
 
 /// A region that has just started hears of a split from the others within this time.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for the next split of a shard.
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Sends a request to every shard, and adds the splits that it meets to `map`.
 pub(super) async fn send_to_all(
     client: &Client,
     map: &mut ShardMap,
     request: impl Fn(ShardId) -> v1::ImportShardRequest,
-) -> Result<Vec<v1::ImportShardResponse>, Error> {
-    let (mut responses, mut waiting) = (BTreeMap::new(), None);
+) -> Result<Vec<v1::ImportShardResponse>, tombolo_client::Error> {
+    let mut responses = BTreeMap::new();
+    let mut deadline = None;
     while let Some(shard) = map.groups().into_iter().find(|id| !responses.contains_key(id)) {
         match client.admin().import_part(request(shard)).await {
             Ok(response) => {
@@ -32,8 +36,7 @@ pub(super) async fn send_to_all(
             Err(_) if map.split(shard) => {}
             Err(error) => {
                 // The catalog's shard begins no restore until its children have started.
-                let waiting = waiting.get_or_insert_with(|| Waiting::with_timeout(TIMEOUT).quick());
-                if !waiting.next_poll().await {
+                if !pause(*deadline.get_or_insert(Instant::now() + SPLIT_TIMEOUT)).await {
                     return Err(error);
                 }
             }
@@ -47,8 +50,8 @@ pub(super) async fn split_like(
     client: &Client,
     backup: &ShardMap,
     has_peers: bool,
-    io: &mut Io,
-) -> Result<ShardMap, Failure> {
+    target: &Target,
+) -> Result<ShardMap, Error> {
     let (cluster, tree) = (client.cluster().await?, backup.tree());
     let map = map_of_region(&cluster);
     if backup.parents().all(|id| map.has_split(id)) {
@@ -66,20 +69,21 @@ pub(super) async fn split_like(
             client.admin().split_shards(count.into()).await?;
         }
     }
-    writeln!(io.err, "waiting until the region has split into {count} shards, like the backup")?;
+    target
+        .note(&format!("waiting until the region has split into {count} shards, like the backup"));
     wait_for_shards(client, count).await
 }
 
 /// A restore must not split the other regions.
-async fn wait_for_decision(client: &Client, count: u16) -> Result<(), Failure> {
-    let waiting = Waiting::with_timeout(DECISION_TIMEOUT).quick();
+async fn wait_for_decision(client: &Client, count: u16) -> Result<(), Error> {
+    let deadline = Instant::now() + DECISION_TIMEOUT;
     loop {
         let wanted = client.cluster().await?.shard_count;
         if u32::from(count) <= wanted {
             return Ok(());
         }
-        if !waiting.next_poll().await {
-            return Err(Failure::Usage(format!(
+        if !pause(deadline).await {
+            return Err(Error::Usage(format!(
                 "the backup has split into {count} shards, but this region knows only of {wanted}: \
                  check that it reaches the other regions; if they have {wanted}, too, restore an \
                  older backup, or recover the region without one"
@@ -89,21 +93,32 @@ async fn wait_for_decision(client: &Client, count: u16) -> Result<(), Failure> {
 }
 
 /// Fails if no shard splits for a long time.
-async fn wait_for_shards(client: &Client, count: u16) -> Result<ShardMap, Failure> {
-    let (mut reached, mut waiting) = (0, Waiting::with_timeout(TIMEOUT));
+async fn wait_for_shards(client: &Client, count: u16) -> Result<ShardMap, Error> {
+    let mut reached = 0;
+    let mut deadline = Instant::now() + SPLIT_TIMEOUT;
     loop {
         let map = map_of_region(&client.cluster().await?);
         if map.to_split(count).is_empty() {
             return Ok(map);
         }
         if reached < map.count() {
-            (reached, waiting) = (map.count(), Waiting::with_timeout(TIMEOUT).quick());
+            reached = map.count();
+            deadline = Instant::now() + SPLIT_TIMEOUT;
         }
-        if !waiting.next_poll().await {
-            return Err(Failure::Other(format!(
+        if !pause(deadline).await {
+            return Err(Error::Other(format!(
                 "nothing was restored: the region has {reached} of {count} shards; `tombolo ctl \
                  shards list` shows what the split waits for"
             )));
         }
     }
+}
+
+/// Pauses before the next poll. Returns false at once if the time is up.
+async fn pause(deadline: Instant) -> bool {
+    let has_time = Instant::now() < deadline;
+    if has_time {
+        sleep(POLL_INTERVAL).await;
+    }
+    has_time
 }

@@ -3,52 +3,55 @@
 //! The digest covers the records, not the bytes of the input. So it also notices other options, works
 //! for pipes, and allows any correction after the loaded part.
 
-use crate::exit::Failure;
+use crate::Error;
 use crate::lines::{Expiry, Record};
-use crate::session_file::replace_file;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
 use std::time::SystemTime;
+use tombolo_files::Access;
 use tombolo_text::{SMALL_FILE_BYTES_MAX, printable, read_text};
 
 /// The content of the resume file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub(super) struct SavedProgress {
+pub struct SavedProgress {
     /// Number of leading records that are acknowledged.
-    pub(super) records: u64,
-    pub(super) namespace: String,
+    pub records: u64,
+    pub namespace: String,
     /// Their [`Digest`].
-    pub(super) digest: String,
+    pub digest: String,
 }
 
 impl SavedProgress {
     /// `None` if there is no file.
-    pub(super) fn read(path: &Path, namespace: &str) -> Result<Option<Self>, Failure> {
+    ///
+    /// # Errors
+    /// If the file cannot be read, or belongs to another namespace.
+    pub fn read(path: &Path, namespace: &str) -> Result<Option<Self>, Error> {
         let failed = |problem: String| printable(&format!("{}: {problem}", path.display())).into();
         let text = match read_text(path, SMALL_FILE_BYTES_MAX) {
             Ok(text) => text,
             Err(error) if error.is_not_found() => return Ok(None),
-            Err(error) => return Err(Failure::Other(failed(error.to_string()))),
+            Err(error) => return Err(Error::Other(failed(error.to_string()))),
         };
         let saved: Self = serde_json::from_str(&text).map_err(|error| {
-            Failure::Other(failed(format!("{error}; delete this file to load all records again")))
+            Error::Other(failed(format!("{error}; delete this file to load all records again")))
         })?;
         if saved.namespace == namespace {
             return Ok(Some(saved));
         }
         let problem = format!("it belongs to a load into namespace `{}`", saved.namespace);
-        Err(Failure::Usage(failed(problem)))
+        Err(Error::Usage(failed(problem)))
     }
 
-    pub(super) fn save(&self, path: &Path) -> io::Result<()> {
-        replace_file(path, &serde_json::to_vec(self)?)
+    pub fn save(&self, path: &Path) -> io::Result<()> {
+        tombolo_files::replace(path, &serde_json::to_vec(self)?, Access::Default)
     }
 }
 
 /// A hash of a sequence of records.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Digest([u8; blake3::OUT_LEN]);
+pub struct Digest([u8; blake3::OUT_LEN]);
 
 impl Digest {
     pub(super) fn add(&mut self, record: &Record) {
@@ -76,7 +79,7 @@ impl Digest {
         self.0 = hasher.finalize().into();
     }
 
-    pub(super) fn text(self) -> String {
+    pub fn text(self) -> String {
         hex::encode(self.0)
     }
 }

@@ -11,8 +11,8 @@ use tombolo_client::{
 };
 use tombolo_core::{NamespaceId, ShardId, split::ShardMap};
 
-use crate::backup::import_request;
-use crate::exit::Failure;
+use super::import_request;
+use crate::Error;
 
 /// A restore that has begun in all shards of a region.
 pub(super) struct Import<'a> {
@@ -38,12 +38,12 @@ impl Import<'_> {
         source: ShardId,
         index: &ShardIndex,
         amendments: &mut Amendments,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, Error> {
         let (mut namespace, mut has_changed) = (Namespace::default(), false);
         for number in 0..index.parts.len() {
             for message in backup.part(index, number).await? {
                 let mut message = message?;
-                amendments.apply(&mut message).map_err(Failure::Other)?;
+                amendments.apply(&mut message).map_err(Error::Other)?;
                 match message.body {
                     Some(Body::Cut(cut)) => {
                         self.complete(&namespace).await?;
@@ -71,11 +71,7 @@ impl Import<'_> {
         }
     }
 
-    async fn begin(
-        &self,
-        shards: Vec<ShardId>,
-        cut: v1::NamespaceCut,
-    ) -> Result<Namespace, Failure> {
+    async fn begin(&self, shards: Vec<ShardId>, cut: v1::NamespaceCut) -> Result<Namespace, Error> {
         let mut targets = Vec::new();
         for shard in shards {
             if !self.client.admin().import_part(self.request(shard, &cut)).await?.skipped {
@@ -90,9 +86,9 @@ impl Import<'_> {
         source: ShardId,
         Namespace { cut, targets }: &Namespace,
         items: v1::BackupItems,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let damaged =
-            |error| Failure::Other(format!("shard {source} of the backup is damaged: {error}"));
+            |error| Error::Other(format!("shard {source} of the backup is damaged: {error}"));
         let mut parts = match self.map.has_split(source) && !is_system(cut) {
             true => divide_items(self.map, source, cut, items).map_err(damaged)?,
             false => BTreeMap::from([(source, items)]),
@@ -105,7 +101,7 @@ impl Import<'_> {
         Ok(())
     }
 
-    async fn complete(&self, Namespace { cut, targets }: &Namespace) -> Result<(), Failure> {
+    async fn complete(&self, Namespace { cut, targets }: &Namespace) -> Result<(), Error> {
         for &shard in targets {
             let request = v1::ImportShardRequest { complete: true, ..self.request(shard, cut) };
             self.client.admin().import_part(request).await?;

@@ -1,16 +1,14 @@
 //! Reads all shards at one cut, so that the backup tears no commit over several shards.
 
-use std::{io::Write, time::Duration};
+use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use tombolo_backup::{Backup, Cut};
+use tombolo_backup::{Backup, Cut, Target};
 use tombolo_client::{Client, proto::PinRegionResponse};
 use tombolo_core::split::ShardMap;
-use tombolo_text::printable;
 
 use super::export::store_shards;
-use crate::exit::Failure;
-use crate::io::Io;
+use crate::Error;
 
 /// Cuts that one command tries. Each replica that moves, splits or fails under a load of such commits can end one.
 const CUTS: u32 = 8;
@@ -23,12 +21,12 @@ pub(super) async fn store_at_one_cut(
     client: &Client,
     backup: &mut Backup<'_>,
     map: &ShardMap,
-    io: &mut Io,
-) -> Result<(), Failure> {
+    target: &Target,
+) -> Result<(), Error> {
     for round in 0..CUTS {
         if round > 0 {
             // The name of a backup is the time of its pins.
-            writeln!(io.err, "{} is given up; beginning a new backup", printable(backup.name()))?;
+            target.note(&format!("{} is given up; beginning a new backup", backup.name()));
             let next = backup.begin_again().await?;
             std::mem::replace(backup, next).abandon().await;
         }
@@ -43,25 +41,24 @@ pub(super) async fn store_at_one_cut(
         // Cancellation safe: only the renewals are dropped.
         let stored = tokio::select! {
             biased;
-            stored = store_shards(client, backup, map.clone(), Some(&cut), io) => stored,
+            stored = store_shards(client, backup, map.clone(), Some(&cut), target) => stored,
             never = renewals => never,
         };
         keep(client, &cut, true).await;
         match stored {
-            Err(Failure::Remote(error)) if error.reason() == Some("PIN_LOST") => {
-                let text = error.detail().map_or("", |it| &it.message);
-                writeln!(io.err, "{}", printable(text))?;
+            Err(Error::Client(error)) if error.reason() == Some("PIN_LOST") => {
+                target.note(error.detail().map_or("", |detail| &detail.message));
             }
             stored => return stored,
         }
     }
-    Err(Failure::Other(format!(
+    Err(Error::Other(format!(
         "the backup is incomplete: shards have lost their snapshots {CUTS} times during commits over several \
          shards; repeat the command when no replicas move, split or restart"
     )))
 }
 
-async fn pin(client: &Client, map: &ShardMap) -> Result<Cut, Failure> {
+async fn pin(client: &Client, map: &ShardMap) -> Result<Cut, Error> {
     let PinRegionResponse { pins, partial_commits_of } = client.admin().pin_cut().await?;
     Ok(Cut { tree: map.tree(), pins, partial_commits_of })
 }

@@ -13,8 +13,7 @@ use super::json::{expect, next_token, parse, read_list, skip_value};
 use super::options::{Allow, InputOptions, LoadFormat};
 use super::sink::{Sink, Stop, refuse};
 use super::source::Source;
-use crate::lines::Record;
-use crate::output::unbase64;
+use crate::lines::{Record, unbase64};
 use item::Items;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -179,9 +178,8 @@ fn begins_reply(source: &mut Source, members: &[&str]) -> Result<bool, Stop> {
 fn read_item(source: &mut Source, items: &Items<'_>, sink: &mut dyn Sink) -> Result<(), Stop> {
     if source.peek_byte()? != Some(b'{') {
         let is_ion = source.peek(|head| 4 <= head.len())?.starts_with(b"$ion");
-        return Err(if is_ion { super::input::ION } else { "expected a JSON object" }
-            .to_owned()
-            .into());
+        let problem = if is_ion { super::input::ION } else { "expected a JSON object" };
+        return Err(problem.into());
     }
     let format = items.options.format;
     if format == LoadFormat::Consul {

@@ -1,16 +1,13 @@
 //! Copies the shards of a region into a backup.
 
-use std::{cmp::Reverse, io::Write};
+use std::cmp::Reverse;
 
-use tombolo_backup::{Backup, Cut, PartWriter, ShardIndex};
+use tombolo_backup::{Backup, Cut, PartWriter, ShardIndex, Target};
 use tombolo_client::{Client, Code, Status, Streaming, proto as v1};
 use tombolo_core::split::ShardMap;
 use tombolo_health::show::counted;
-use tombolo_text::printable;
 
-use super::SHARD_SPLIT;
-use crate::exit::Failure;
-use crate::io::Io;
+use crate::{Error, SHARD_SPLIT};
 
 /// Exports of one shard. Each replica that moves, splits or fails can end one.
 const ATTEMPTS: u32 = 5;
@@ -22,8 +19,8 @@ pub(super) async fn store_shards(
     backup: &mut Backup<'_>,
     mut map: ShardMap,
     cut: Option<&Cut>,
-    io: &mut Io,
-) -> Result<(), Failure> {
+    target: &Target,
+) -> Result<(), Error> {
     let (tree, from_survivors, mut number) = (map.tree(), cut.is_none(), 0);
     let mut pending: Vec<_> = tree.ids_at(tree.founding()).collect();
     pending.sort_by_key(|&id| Reverse((id == tree.catalog(), id)));
@@ -38,11 +35,11 @@ pub(super) async fn store_shards(
             ..Default::default()
         };
         if !map.has_split(id)
-            && let Some(records) = store_shard(client, backup, request, io).await?
+            && let Some(records) = store_shard(client, backup, request, target).await?
         {
             number += 1;
             let (records, shards) = (counted(records, "record"), counted(map.count(), "shard"));
-            writeln!(io.err, "shard {id}: {records} ({number} of {shards})")?;
+            target.note(&format!("shard {id}: {records} ({number} of {shards})"));
         } else {
             map.split(id);
             pending.extend(tree.children(id).into_iter().flatten().rev());
@@ -56,7 +53,7 @@ pub(super) async fn store_shards(
             from_survivors,
             ..Default::default()
         };
-        store_shard(client, backup, request, io).await?;
+        store_shard(client, backup, request, target).await?;
     }
     Ok(())
 }
@@ -66,8 +63,8 @@ async fn store_shard(
     client: &Client,
     backup: &mut Backup<'_>,
     request: v1::ExportShardRequest,
-    io: &mut Io,
-) -> Result<Option<u64>, Failure> {
+    target: &Target,
+) -> Result<Option<u64>, Error> {
     let v1::ExportShardRequest { shard, catalog_only, from_survivors, pin, .. } = request;
     let pin = pin.unwrap_or_default();
     let mut attempt = 1;
@@ -91,9 +88,9 @@ async fn store_shard(
         // Without details, the connection has broken.
         let has_other_host = status.code() == Code::Unavailable && !status.details().is_empty();
         if !has_other_host || attempt == ATTEMPTS {
-            return Err(incomplete(&status));
+            return Err(Error::ExportEnded(status));
         }
-        writeln!(io.err, "{}; reading the shard again", printable(status.message()))?;
+        target.note(&format!("{}; reading the shard again", status.message()));
         backup.abandon_shard(&index).await;
         attempt += 1;
     }
@@ -104,26 +101,15 @@ async fn store_parts(
     mut messages: Streaming<v1::ExportShardResponse>,
     backup: &Backup<'_>,
     index: &mut ShardIndex,
-) -> Result<Option<Status>, Failure> {
+) -> Result<Option<Status>, Error> {
     let mut part = PartWriter::default();
     while let Some(message) = messages.message().await.transpose() {
         let Ok(message) = message else { return Ok(message.err()) };
-        index.count(&message).map_err(Failure::Other)?;
+        index.count(&message).map_err(Error::Other)?;
         if message.body.is_some() && part.add(&message) {
             backup.add_part(index, &mut part).await?;
         }
     }
     backup.add_part(index, &mut part).await?;
     Ok(None)
-}
-
-fn incomplete(status: &Status) -> Failure {
-    let text =
-        format!("the backup is incomplete: {}; repeat the command", printable(status.message()));
-    match status.code() {
-        Code::PermissionDenied | Code::Unauthenticated => Failure::Denied(text),
-        // A broken connection has this code, too, but no details from the server.
-        Code::Internal if !status.details().is_empty() => Failure::Other(text),
-        _ => Failure::Unreachable(text),
-    }
 }

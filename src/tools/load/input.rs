@@ -10,7 +10,7 @@ use super::resume::{Digest, SavedProgress};
 use super::sink::{Sink, Stop};
 use super::source::Source;
 use super::{export, json, table, tsv};
-use crate::exit::{Failure, shorten};
+use crate::Error;
 use crate::lines::{FileType, LineFormat, Record, is_tsv_header};
 use bytes::Bytes;
 use std::io::Read;
@@ -34,7 +34,7 @@ const READ_AHEAD: usize = 64;
 /// A check reports its progress after so many records.
 const CHECKED_INTERVAL: u64 = 2_000_000;
 
-pub(super) enum Message {
+pub enum Message {
     /// A line for standard error.
     Note(String),
     Write(Position, Change),
@@ -42,25 +42,25 @@ pub(super) enum Message {
     Filler,
     /// The last message of a check that has found no problem.
     Checked(Option<Box<Elements>>),
-    Failed(Failure),
+    Failed(Error),
 }
 
 /// What the progress and an error need to know about a record.
-pub(super) struct Position {
-    pub(super) key: Bytes,
+pub struct Position {
+    pub key: Bytes,
     /// The line number, from 1.
-    pub(super) line: u64,
+    pub line: u64,
     /// How much of the file was read, in bytes.
-    pub(super) offset: u64,
+    pub offset: u64,
     /// The size of key and value.
-    pub(super) bytes: usize,
+    pub bytes: usize,
     /// Of all records up to this one.
-    pub(super) digest: Digest,
+    pub digest: Digest,
 }
 
 /// Why the input is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pass {
+pub enum Pass {
     /// To find its problems before anything is written.
     Check,
     /// To write it after a check.
@@ -70,18 +70,18 @@ pub(super) enum Pass {
 }
 
 #[derive(Clone)]
-pub(super) struct Reader {
-    pub(super) file: PathBuf,
+pub struct Reader {
+    pub file: PathBuf,
     /// The name of the input in messages.
-    pub(super) name: String,
-    pub(super) options: InputOptions,
-    pub(super) rule: Option<Rule>,
+    pub name: String,
+    pub options: InputOptions,
+    pub rule: Option<Rule>,
     /// Whether a check collects the elements of sets and maps.
-    pub(super) collects_elements: bool,
+    pub collects_elements: bool,
     /// The error that keeps the load from comparing sets and maps, if it has to.
-    pub(super) no_comparison: Option<String>,
+    pub no_comparison: Option<String>,
     /// The leading records to skip.
-    pub(super) loaded: SavedProgress,
+    pub loaded: SavedProgress,
 }
 
 enum Format {
@@ -95,13 +95,13 @@ enum Format {
 
 impl Reader {
     /// Sends messages until the input ends, a record has a problem, or the receiver is dropped.
-    pub(super) fn spawn(&self, pass: Pass, input: Box<dyn Read + Send>) -> mpsc::Receiver<Message> {
+    pub fn spawn(&self, pass: Pass, input: Box<dyn Read + Send>) -> mpsc::Receiver<Message> {
         let (sender, messages) = mpsc::channel(READ_AHEAD);
         let reader = self.clone();
         tokio::task::spawn_blocking(move || {
             let last = reader
                 .run(pass, input, &sender)
-                .unwrap_or_else(|failure| Some(Message::Failed(failure)));
+                .unwrap_or_else(|error| Some(Message::Failed(error)));
             // Nobody may wait for it.
             last.and_then(|message| sender.blocking_send(message).ok());
         });
@@ -114,14 +114,13 @@ impl Reader {
         pass: Pass,
         input: Box<dyn Read + Send>,
         sender: &mpsc::Sender<Message>,
-    ) -> Result<Option<Message>, Failure> {
+    ) -> Result<Option<Message>, Error> {
         let name = &self.name;
         let of_input = |problem: &str| format!("{name}: {}", printable(problem));
-        // A problem can quote a whole record.
-        let of_line = |line, problem| format!("{name}:{line}: {}", printable(&shorten(problem)));
+        let of_line = |line, problem| Error::Record { place: format!("{name}:{line}"), problem };
         let offset = Arc::new(AtomicU64::new(0));
         let (mut source, layers) = Source::open(Counted { input, offset: offset.clone() })
-            .map_err(|error| Failure::Other(of_input(&error.to_string())))?;
+            .map_err(|error| Error::Other(of_input(&error.to_string())))?;
         let finds_repeats = pass != Pass::Write && !self.options.allows(Allow::RepeatedKeys);
         let mut sink = Sender {
             reader: self,
@@ -137,9 +136,9 @@ impl Reader {
         match self.read(&mut source, &mut sink) {
             Ok(()) => Ok((pass == Pass::Check).then_some(Message::Checked(sink.elements))),
             Err(Stop::Closed) => Ok(None),
-            Err(Stop::Record(problem)) => Err(Failure::Other(of_line(source.record_line, problem))),
-            Err(Stop::Line(line, problem)) => Err(Failure::Other(of_line(line, problem))),
-            Err(Stop::Usage(problem)) => Err(Failure::Usage(of_input(&problem))),
+            Err(Stop::Record(problem)) => Err(of_line(source.record_line, problem)),
+            Err(Stop::Line(line, problem)) => Err(of_line(line, problem)),
+            Err(Stop::Usage(problem)) => Err(Error::Usage(of_input(&problem))),
         }
     }
 
