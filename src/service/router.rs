@@ -2,11 +2,7 @@
 //!
 //! The client port serves it, and the HTTP API calls it in the process.
 
-use std::{
-    convert::Infallible,
-    sync::Arc,
-    task::{Context, Poll},
-};
+use std::{convert::Infallible, sync::Arc};
 
 use futures::{TryFutureExt as _, future::Either};
 use tombolo_data::kv::KvApi;
@@ -86,7 +82,6 @@ pub fn for_raft_port(
 }
 
 /// Calls `KvService` directly, because the general router costs several allocations for each request.
-#[derive(Clone)]
 pub struct ClientRouter {
     kv: KvServiceServer<KvApi>,
     others: Routes,
@@ -107,6 +102,15 @@ impl ClientRouter {
         tasks: tombolo_tasks::Tasks,
         message_bytes_max: usize,
     ) -> impl ClientService {
+        // Both services are always ready.
+        let Self { mut kv, mut others } = self;
+        let router = service_fn(move |request: Request| {
+            if request.uri().path().split('/').nth(1) == Some(SERVICE_NAME) {
+                Either::Left(kv.call(request))
+            } else {
+                Either::Right(others.call(request))
+            }
+        });
         let layers = ServiceBuilder::new()
             .layer(AccessLayer { access, auditor: Arc::clone(&auditor), tasks: Arc::new(tasks) })
             .layer_fn(|inner| GzipService { message_bytes_max, inner })
@@ -115,7 +119,7 @@ impl ClientRouter {
             .layer(AuditLayer(auditor))
             .layer_fn(|inner| AdmissionService { admission: Arc::clone(&admission), inner })
             .map_response(with_stream);
-        BacklogService::new(Arc::clone(&admission), with_advice(layers.service(self)))
+        BacklogService::new(Arc::clone(&admission), with_advice(layers.service(router)))
     }
 }
 
@@ -125,26 +129,4 @@ fn with_advice(mut service: impl ClientService) -> impl ClientService {
         let adviser = Adviser::of(&mut request);
         service.call(request).map_ok(move |response| adviser.advise(response))
     })
-}
-
-impl Service<Request> for ClientRouter {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Either<
-        <KvServiceServer<KvApi> as Service<Request>>::Future,
-        <Routes as Service<Request>>::Future,
-    >;
-
-    /// Both are always ready.
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request) -> Self::Future {
-        if request.uri().path().split('/').nth(1) == Some(SERVICE_NAME) {
-            Either::Left(self.kv.call(request))
-        } else {
-            Either::Right(self.others.call(request))
-        }
-    }
 }

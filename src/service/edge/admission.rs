@@ -108,22 +108,16 @@ impl Admission {
 
     /// Admits a request, which needs the returned permits while it runs.
     fn admit(&self, method: Option<&Method>, usage: Option<&Usage>) -> Result<Permits, Status> {
-        let shared = self.admit_shared(method)?;
+        // Only requests that count against the limit for all users need its permit.
+        let mut shared = None;
+        if method.is_some_and(|method| matches!(method.class, Class::Read | Class::Write)) {
+            if self.draining.load(Ordering::SeqCst) {
+                return Err(Reason::Draining.status("this node is stopping; use another", &[]));
+            }
+            let permit = Arc::clone(&self.in_flight).try_acquire_owned();
+            shared = Some(permit.map_err(|_| self.at_limit.clone())?);
+        }
         Ok([shared, usage.map(Usage::admit).transpose()?])
-    }
-
-    /// Admits a request, which needs a permit if it counts against the limit for all users.
-    fn admit_shared(
-        &self,
-        method: Option<&Method>,
-    ) -> Result<Option<OwnedSemaphorePermit>, Status> {
-        if !method.is_some_and(|method| matches!(method.class, Class::Read | Class::Write)) {
-            return Ok(None);
-        }
-        if self.draining.load(Ordering::SeqCst) {
-            return Err(Reason::Draining.status("this node is stopping; use another", &[]));
-        }
-        Arc::clone(&self.in_flight).try_acquire_owned().map(Some).map_err(|_| self.at_limit.clone())
     }
 
     /// Runs a request that is part of a multiplexed stream, as if it were a call of its own. `bytes`

@@ -6,8 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt as _, future::BoxFuture};
-use http_body_util::{BodyStream, StreamBody};
+use futures::future::BoxFuture;
 use tombolo_core::ShardId;
 use tombolo_net::{ChannelConfig, ChannelSecurity, Channels, Ping, ping};
 use tombolo_proto::unary::{Outgoing, UntypedCodec, decode};
@@ -30,6 +29,7 @@ use crate::{
     gzip::PREFIX_BYTES,
     memory::ReadMemory,
     methods::{Audit, ForwardedRequest, Leader, Method},
+    parts::check_data,
     reason::Reason,
     routing::Routing,
     trace::count_remote_wait,
@@ -161,9 +161,8 @@ fn counted(body: Body, memory: ReadMemory) -> Body {
         return body;
     }
     let mut prefix: Vec<u8> = Vec::with_capacity(PREFIX_BYTES);
-    Body::new(StreamBody::new(BodyStream::new(body).map(move |frame| {
-        let frame = frame?;
-        if let Some(data) = frame.data_ref().filter(|_| prefix.len() < PREFIX_BYTES) {
+    check_data(body, move |data| {
+        if prefix.len() < PREFIX_BYTES {
             prefix.extend(data.iter().take(PREFIX_BYTES - prefix.len()));
             if let Ok([_, length @ ..]) = <[u8; PREFIX_BYTES]>::try_from(&prefix[..])
                 && !memory.count(u32::from_be_bytes(length) as usize)
@@ -171,8 +170,8 @@ fn counted(body: Body, memory: ReadMemory) -> Body {
                 return Err(Reason::Overloaded.status("the host's reply has no room", &[]));
             }
         }
-        Ok(frame)
-    })))
+        Ok(())
+    })
 }
 
 /// Whether a method reads or writes keys. Such requests are too frequent to wait for a ping.

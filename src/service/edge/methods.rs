@@ -74,37 +74,21 @@ pub enum Needs {
     Peer,
 }
 
-macro_rules! needs {
-    (nothing) => {
-        Needs::Nothing
-    };
-    (caller) => {
-        Needs::Caller
-    };
-    (keys) => {
-        Needs::Keys
-    };
-    (read) => {
-        Needs::One(Verb::Read)
-    };
-    (write) => {
-        Needs::One(Verb::Write)
-    };
-    (observe) => {
-        Needs::One(Verb::Observe)
-    };
-    (operate) => {
-        Needs::One(Verb::Operate)
-    };
-    (backup) => {
-        Needs::One(Verb::Backup)
-    };
-    (admin) => {
-        Needs::One(Verb::Admin)
-    };
-    (peer) => {
-        Needs::Peer
-    };
+/// The meaning of a word in the table's column `NEEDS`. Another word does not compile.
+const fn needs_of(word: &str) -> Needs {
+    match word.as_bytes() {
+        b"nothing" => Needs::Nothing,
+        b"caller" => Needs::Caller,
+        b"keys" => Needs::Keys,
+        b"read" => Needs::One(Verb::Read),
+        b"write" => Needs::One(Verb::Write),
+        b"observe" => Needs::One(Verb::Observe),
+        b"operate" => Needs::One(Verb::Operate),
+        b"backup" => Needs::One(Verb::Backup),
+        b"admin" => Needs::One(Verb::Admin),
+        b"peer" => Needs::Peer,
+        _ => panic!("a row has an unknown word in the column `NEEDS`"),
+    }
 }
 
 /// A row of the table.
@@ -199,7 +183,7 @@ macro_rules! methods {
             name: stringify!($name),
             class: Class::$class,
             audit: Audit::$audit,
-            needs: needs!($needs),
+            needs: needs_of(stringify!($needs)),
         },)*)*];
 
         $($($(impl ForwardedRequest for pb::$request {

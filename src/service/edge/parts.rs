@@ -6,15 +6,10 @@
 //!
 //! Not here: the limit ([`tombolo_json::parts_max`]), and the depth of messages, which their decoder limits to 100.
 
-use std::{
-    collections::BTreeMap,
-    pin::Pin,
-    sync::LazyLock,
-    task::{Context, Poll, ready},
-};
+use std::{collections::BTreeMap, sync::LazyLock};
 
-use bytes::Bytes;
-use http_body::{Body as HttpBody, Frame};
+use futures::StreamExt as _;
+use http_body_util::{BodyStream, StreamBody};
 use prost::encoding::WireType;
 use prost_reflect::{Kind, MessageDescriptor};
 use tombolo_json::{PARTS_MAX, descriptors, has_parts, parts_max, too_many_parts};
@@ -32,30 +27,23 @@ const VARINT_BYTES_MAX: usize = 10;
 
 /// The same request, whose body fails at a message with too many parts. It must not be compressed.
 pub fn limit_parts(request: Request<Body>) -> Request<Body> {
-    let counter = PartCounter::new(request.uri().clone());
-    request.map(|body| Body::new(CountedBody { body, counter }))
+    let mut counter = PartCounter::new(request.uri().clone());
+    request.map(|body| check_data(body, move |data| counter.read(data)))
 }
 
-struct CountedBody {
+/// The same body, which fails instead of passing on data that `check` refuses.
+pub(crate) fn check_data(
     body: Body,
-    counter: PartCounter,
-}
-
-impl HttpBody for CountedBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let this = self.get_mut();
-        let frame = ready!(Pin::new(&mut this.body).poll_frame(context)?);
-        if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {
-            this.counter.read(data)?;
+    mut check: impl FnMut(&[u8]) -> Result<(), Status> + Send + 'static,
+) -> Body {
+    let frames = BodyStream::new(body).map(move |frame| {
+        let frame = frame?;
+        if let Some(data) = frame.data_ref() {
+            check(data)?;
         }
-        Poll::Ready(frame.map(Ok))
-    }
+        Ok::<_, Status>(frame)
+    });
+    Body::new(StreamBody::new(frames))
 }
 
 /// What the number that is being read means.
@@ -224,6 +212,7 @@ fn malformed() -> Status {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use prost::Message;
     use tombolo_proto::v1 as pb;
 

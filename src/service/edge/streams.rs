@@ -15,11 +15,13 @@
 use std::{
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll, Waker, ready},
+    task::{Context, Poll, Waker},
 };
 
 use bytes::Bytes;
+use futures::StreamExt as _;
 use http_body::{Body as HttpBody, Frame};
+use http_body_util::{BodyStream, StreamBody};
 use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{
@@ -53,7 +55,9 @@ impl Permission {
 
     /// The same requests, which fail as soon as the permission is lost.
     pub(crate) fn guard_requests(self: &Arc<Self>, body: Body) -> Body {
-        Body::new(Requests { body, permission: Arc::clone(self) })
+        let permission = Arc::clone(self);
+        let frames = BodyStream::new(body).map(move |frame| permission.check().and(frame));
+        Body::new(StreamBody::new(frames))
     }
 
     /// The same responses, which end with the refusal as soon as the permission is lost.
@@ -87,24 +91,6 @@ impl Progress {
     /// The reason for which the edge has ended the stream, if it has.
     pub fn refusal(&self) -> Option<Reason> {
         self.0.lock().1
-    }
-}
-
-struct Requests {
-    body: Body,
-    permission: Arc<Permission>,
-}
-
-impl HttpBody for Requests {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        Poll::Ready(frame.map(|frame| self.permission.check().and(frame)))
     }
 }
 
