@@ -182,14 +182,16 @@ impl HolderService for HolderApi {
 
     async fn describe(
         &self,
-        request: Request<internal::DescribeRequest>,
+        mut request: Request<internal::DescribeRequest>,
     ) -> Result<Response<internal::DescribeResponse>, Status> {
+        let gateway = self.values.gateway();
         if request.get_ref().asks_membership {
             // As in the handshake of a link, a region tells its membership in any state.
-            caller_of(self.values.gateway().shards(), &request)?;
-            return self.respond(describe::serve_membership(self.values.regions(), request).await);
+            caller_of(gateway.shards(), &request)?;
+        } else {
+            request = self.admit(request)?.1;
         }
-        let (_, request) = self.admit(request)?;
-        self.respond(describe::serve(self.values.regions(), request).await)
+        let deadline = gateway.call_options(&request).deadline;
+        self.respond(describe::answer(self.values.regions(), request.into_inner(), deadline).await)
     }
 }

@@ -67,5 +67,5 @@ pub use tombolo_peers::{
         Nodes, allocate::place_shards, peer_monitor::PeerMonitor, protection::report_protection,
         splits::finish_splits, start_check::check_start,
     },
-    regions::{RegionCalls, lease::keep_leases, marks::copy_marks},
+    regions::{lease::keep_leases, marks::copy_marks},
 };

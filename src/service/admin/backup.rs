@@ -159,7 +159,7 @@ impl BackupApi {
                 "shard {id} has no snapshot for this backup, and may since have taken part in a commit over \
                  several shards"
             );
-            return Err(Reason::PinLost.status(text, &[("shard", id.to_string())]));
+            return Err(Reason::PinLost.in_shard(text, id));
         }
         Ok(Arc::new(pin))
     }
@@ -347,7 +347,7 @@ impl BackupApi {
             forgotten: tombolo_core::codec::Added(None),
         };
         let lock = shard.restore().lock_imports().await;
-        let advanced = shard.advance(advance, call.deadline).await;
+        let advanced = shard.execute_from_source(advance, call.deadline).await;
         drop(lock);
         match advanced.map_err(failed)? {
             AdvanceOutcome::Done(_) => {}
@@ -375,9 +375,7 @@ impl BackupApi {
     ) -> Result<Actor, Status> {
         let (region, incarnation) = (self.gateway.topology().region, request.incarnation);
         let local = Actor { region, incarnation };
-        let latest = Consistency::Linearizable;
-        let ready = shard.prepare_read(NamespaceId::CATALOG, &latest, call.deadline).await;
-        ready.map_err(|error| self.gateway.status(error))?;
+        self.gateway.read_latest(shard, NamespaceId::CATALOG, call.deadline).await?;
         if shard.id() != shard.topology().catalog_shard() {
             shard
                 .check_unsealed(NamespaceId::DEFAULT)
@@ -569,12 +567,8 @@ impl BackupService for BackupApi {
         self.check_caller(message.knows_splits)?;
         let id = self.gateway.routing.shard_of_number(message.shard.into())?;
         let Some(shard) = self.gateway.routing.local_for(id, call) else {
-            return self
-                .gateway
-                .routing
-                .forward_to_host(id, call, message)
-                .await
-                .map(Response::new);
+            let reply = self.gateway.routing.forward_to_host(id, call, message).await?;
+            return Ok(Response::new(reply));
         };
         let local = || self.import(&shard, message, call);
         self.gateway.routing.forward(&shard, call, message, local).await.map(Response::new)

@@ -29,7 +29,7 @@ use tombolo_edge::{
 use tombolo_net::Security;
 use tombolo_peers::nodes::Nodes;
 use tombolo_proto::v1::{self as pb, cluster_service_server::ClusterService};
-use tombolo_shard::{Consistency, NodeClock, Shards, catalog::Node};
+use tombolo_shard::{NodeClock, Shards, catalog::Node};
 use tonic::{Request, Response, Status};
 
 use self::{
@@ -68,10 +68,6 @@ impl ClusterApi {
         Self { encryption, ..self }
     }
 
-    fn local_state(&self) -> pb::NodeState {
-        if self.checks.is_ready() { pb::NodeState::Up } else { pb::NodeState::NotReady }
-    }
-
     /// The voters of each shard, as far as this node knows. That is enough to refuse mistakes early,
     /// because a shard's leader checks each change of its group again.
     fn voters(&self) -> tombolo_core::roster::Voters {
@@ -86,32 +82,36 @@ impl ClusterApi {
     async fn change_roster<M: ForwardedRequest<Target = Leader>>(
         &self,
         request: &Request<M>,
-        change: impl Fn(&Roster) -> Result<Option<Roster>, RosterError>,
+        change: impl Fn(&Roster) -> Result<Option<Roster>, RosterError> + Sync,
     ) -> Result<Response<M::Reply>, Status> {
         let call = &self.gateway.call_options(request);
-        let placement = self.gateway.placement();
-        let change = |roster: &Roster| change(roster).map(|next| ((), next));
         let local = || async {
-            self.await_complete_roster(call.deadline).await?;
-            let changed = placement.change_roster(call.deadline, change).await;
-            changed.map_err(|error| self.nodes.nodes_status(error))?;
-            self.nodes.await_roster_everywhere(call.deadline).await;
+            self.change_roster_here(&change, call.deadline).await?;
             Ok(M::Reply::default())
         };
-        self.gateway
-            .routing
-            .on_catalog_leader(call, request.get_ref(), local)
-            .await
-            .map(Response::new)
+        let reply = self.gateway.routing.on_catalog_leader(call, request.get_ref(), local).await?;
+        Ok(Response::new(reply))
+    }
+
+    /// Not generic, so that all commands share its code.
+    async fn change_roster_here(
+        &self,
+        change: &(dyn Fn(&Roster) -> Result<Option<Roster>, RosterError> + Sync),
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        self.await_complete_roster(deadline).await?;
+        let change = |roster: &Roster| change(roster).map(|next| ((), next));
+        let changed = self.gateway.placement().change_roster(deadline, change).await;
+        changed.map_err(|error| self.nodes.nodes_status(error))?;
+        self.nodes.await_roster_everywhere(deadline).await;
+        Ok(())
     }
 
     /// Waits until the leader of the catalog's shard has a roster that it can change.
     async fn await_complete_roster(&self, deadline: Instant) -> Result<(), Status> {
         let shards = self.gateway.shards();
         // After a start, this node may not have applied its log yet.
-        let latest = Consistency::Linearizable;
-        let read = shards.catalog_shard().prepare_read(NamespaceId::CATALOG, &latest, deadline);
-        read.await.map_err(|error| self.gateway.status(error))?;
+        self.gateway.read_latest(shards.catalog_shard(), NamespaceId::CATALOG, deadline).await?;
         // A new region creates its roster as soon as all nodes respond, and then places its shards.
         let mut roster = shards.catalog_shard().store().watch_roster();
         let placed = roster.wait_for(|roster| roster.is_placed());
@@ -163,11 +163,12 @@ impl ClusterApi {
         let clocks = self.gateway.shards().clock().nodes();
         let clocks: BTreeMap<_, _> = clocks.into_iter().map(|it| (it.node, it)).collect();
         let describe = |node: &Node| {
-            let described = self.describe(node, clocks.get(&node.id));
-            match responses.remove(&node.id) {
-                Some(response) => self.describe_other(described, response.ok()),
-                None => described,
-            }
+            let report = match responses.remove(&node.id) {
+                Some(response) => self.report_in(response.ok(), node.id.0),
+                None if node.id == self.gateway.topology().node => self.own_report(),
+                None => pb::Node::default(),
+            };
+            self.describe(node, clocks.get(&node.id), report)
         };
         self.gateway.topology().nodes().iter().map(describe).collect()
     }
@@ -183,38 +184,16 @@ impl ClusterApi {
         placement::describe(self.gateway.control())
     }
 
-    /// Describes a node of the region without calling it.
-    fn describe(&self, node: &Node, clock: Option<&NodeClock>) -> pb::Node {
-        let is_self = node.id == self.gateway.topology().node;
+    /// Adds what this node knows of a node to that node's report on itself.
+    fn describe(&self, node: &Node, clock: Option<&NodeClock>, report: pb::Node) -> pb::Node {
         let roster = self.gateway.shards().roster();
         let seconds = |us: f64| us / 1e6;
-        let state = if is_self { self.local_state() } else { pb::NodeState::Unspecified };
-        let certificate = if is_self { self.security.status() } else { None };
-        let headroom = self.gateway.shards().headroom();
-        let tasks = if is_self { self.gateway.shards().tasks().reports() } else { Vec::new() };
-        let failing_tasks = tasks.into_iter().filter(|it| it.failing.is_some());
         pb::Node {
             node_id: node.id.0,
             client_address: node.client.clone(),
             http_address: node.http.clone(),
-            state: state.into(),
-            last_seen_seconds: 0.0,
-            version: if is_self { VERSION.to_owned() } else { String::new() },
-            low_disk_free_bytes: (is_self && headroom.is_low()).then(|| headroom.free_bytes()),
-            level: if is_self { level::of_node(self.gateway.topology().level) } else { 0 },
+            raft_address: node.raft.clone(),
             other_cluster_key: self.nodes.has_other_key(node.id),
-            limits: if is_self {
-                self.gateway.limits().shared().into_iter().collect()
-            } else {
-                Default::default()
-            },
-            slow_round_trip_seconds: self
-                .nodes
-                .slow_trip()
-                .filter(|_| is_self)
-                .unwrap_or_default()
-                .as_secs_f64(),
-            access_control: is_self.then(|| self.gateway.access().is_on()),
             clock_offset_seconds: clock.map_or(0.0, |clock| seconds(clock.offset_us as f64)),
             clock_uncertainty_seconds: clock
                 .map_or(0.0, |clock| seconds(clock.uncertainty_us as f64)),
@@ -222,47 +201,46 @@ impl ClusterApi {
             drained: node.is_drained,
             zone: roster.zone(node.id).unwrap_or_default().to_owned(),
             leaving: roster.is_leaving(node.id),
-            encryption: is_self.then(|| status_of(self.encryption.as_deref())),
-            failing_tasks: failing_tasks.map(|it| it.name.to_owned()).collect(),
-            damage: if is_self { replicas::damage(&self.gateway) } else { Vec::new() },
-            raft_address: node.raft.clone(),
-            certificate_expire_time: certificate
-                .as_ref()
-                .and_then(|it| it.expires_at)
-                .map(Into::into),
-            certificate_problem: certificate
-                .and_then(|it| it.problem)
-                .map(|it| it.to_string())
-                .unwrap_or_default(),
+            ..report
         }
     }
 
-    /// Adds the response of another node, which is `None` if it did not respond.
-    fn describe_other(
-        &self,
-        mut described: pb::Node,
-        response: Option<pb::GetClusterResponse>,
-    ) -> pb::Node {
-        described.last_seen_seconds = self.last_seen_seconds(described.node_id);
+    /// What only this node knows of itself.
+    fn own_report(&self) -> pb::Node {
+        let state =
+            if self.checks.is_ready() { pb::NodeState::Up } else { pb::NodeState::NotReady };
+        let certificate = self.security.status();
+        let expires_at = certificate.as_ref().and_then(|certificate| certificate.expires_at);
+        let problem = certificate.and_then(|certificate| certificate.problem);
+        let headroom = self.gateway.shards().headroom();
+        let tasks = self.gateway.shards().tasks().reports();
+        let failing_tasks = tasks.into_iter().filter(|task| task.failing.is_some());
+        pb::Node {
+            state: state.into(),
+            version: VERSION.to_owned(),
+            low_disk_free_bytes: headroom.is_low().then(|| headroom.free_bytes()),
+            level: level::of_node(self.gateway.topology().level),
+            limits: self.gateway.limits().shared().into_iter().collect(),
+            slow_round_trip_seconds: self.nodes.slow_trip().unwrap_or_default().as_secs_f64(),
+            access_control: Some(self.gateway.access().is_on()),
+            encryption: Some(status_of(self.encryption.as_deref())),
+            failing_tasks: failing_tasks.map(|task| task.name.to_owned()).collect(),
+            damage: replicas::damage(&self.gateway),
+            certificate_expire_time: expires_at.map(Into::into),
+            certificate_problem: problem.map(|problem| problem.to_string()).unwrap_or_default(),
+            ..Default::default()
+        }
+    }
+
+    /// Another node's report on itself. `response` is `None` if the node did not respond.
+    fn report_in(&self, response: Option<pb::GetClusterResponse>, node_id: u64) -> pb::Node {
+        let last_seen_seconds = self.last_seen_seconds(node_id);
         let Some(response) = response else {
-            described.state = pb::NodeState::Unreachable.into();
-            return described;
+            let state = pb::NodeState::Unreachable.into();
+            return pb::Node { state, last_seen_seconds, ..Default::default() };
         };
-        let reported = response.nodes.into_iter().find(|it| it.node_id == described.node_id);
-        let reported = reported.unwrap_or_default();
-        described.state = reported.state;
-        described.version = response.version;
-        described.level = reported.level;
-        described.low_disk_free_bytes = reported.low_disk_free_bytes;
-        described.access_control = reported.access_control;
-        described.certificate_expire_time = reported.certificate_expire_time;
-        described.certificate_problem = reported.certificate_problem;
-        described.encryption = reported.encryption;
-        described.failing_tasks = reported.failing_tasks;
-        described.damage = reported.damage;
-        described.limits = reported.limits;
-        described.slow_round_trip_seconds = reported.slow_round_trip_seconds;
-        described
+        let report = response.nodes.into_iter().find(|node| node.node_id == node_id);
+        pb::Node { version: response.version, last_seen_seconds, ..report.unwrap_or_default() }
     }
 
     /// The time since a node last acknowledged entries of a shard that this node leads, or else a probe.
@@ -465,12 +443,9 @@ impl ClusterService for ClusterApi {
         request: Request<pb::CancelSplitRequest>,
     ) -> Result<Response<pb::CancelSplitResponse>, Status> {
         let call = &self.gateway.call_options(&request);
+        let message = request.get_ref();
         let local = || split::cancel(&self.nodes, call.deadline);
-        self.gateway
-            .routing
-            .on_catalog_leader(call, request.get_ref(), local)
-            .await
-            .map(Response::new)
+        self.gateway.routing.on_catalog_leader(call, message, local).await.map(Response::new)
     }
 
     async fn reload_master_key(

@@ -385,10 +385,8 @@ impl NamespaceService for NamespaceApi {
             Ok(namespace) => namespace,
             Err(error) => {
                 let status = self.deleted_status(name, error, call).await?;
-                return Ok(Response::new(policy_status::distrusting_regressed(
-                    self.gateway.shards(),
-                    status,
-                )));
+                let status = policy_status::distrusting_regressed(self.gateway.shards(), status);
+                return Ok(Response::new(status));
             }
         };
         let listed = self.gateway.topology().policies.of(namespace.id);

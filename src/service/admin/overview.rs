@@ -252,9 +252,5 @@ struct Parts {
 }
 
 fn timestamp(millis: u64) -> prost_types::Timestamp {
-    let since_epoch = Duration::from_millis(millis);
-    prost_types::Timestamp {
-        seconds: since_epoch.as_secs().cast_signed(),
-        nanos: since_epoch.subsec_nanos().cast_signed(),
-    }
+    (SystemTime::UNIX_EPOCH + Duration::from_millis(millis)).into()
 }

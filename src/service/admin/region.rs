@@ -188,16 +188,11 @@ impl RegionApi {
         if topology.peers().is_empty() && listed.joined(std::iter::once(member)).is_some() {
             member = listed;
         }
+        let catalog = shards.catalog().current();
         pb::Region {
             local: true,
             catalog_problem: self.catalog_problem(),
-            catalog_collisions: shards
-                .catalog()
-                .current()
-                .collisions()
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
+            catalog_collisions: catalog.collisions().iter().map(ToString::to_string).collect(),
             state: if is_up { pb::RegionState::Up } else { pb::RegionState::Degraded }.into(),
             membership: encode_membership(member.state).into(),
             incarnation: member.incarnation,
@@ -341,16 +336,13 @@ impl RegionService for RegionApi {
         &self,
         request: Request<pb::AddRegionRequest>,
     ) -> Result<Response<pb::AddRegionResponse>, Status> {
-        let pb::AddRegionRequest { name, number, link_addresses } = request.get_ref();
+        let message = request.get_ref();
+        let pb::AddRegionRequest { name, number, link_addresses } = message;
         let call = &self.gateway.call_options(&request);
         self.check_number_unused(*number, call).await?;
         let decision = Decision::Add { number: *number, link_addresses: link_addresses.clone() };
         let local = || self.add_here(name, &decision, call);
-        self.gateway
-            .routing
-            .on_catalog_leader(call, request.get_ref(), local)
-            .await
-            .map(Response::new)
+        self.gateway.routing.on_catalog_leader(call, message, local).await.map(Response::new)
     }
 
     async fn fence_region(
@@ -358,12 +350,9 @@ impl RegionService for RegionApi {
         request: Request<pb::FenceRegionRequest>,
     ) -> Result<Response<pb::FenceRegionResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        let local = || self.fence_here(request.get_ref(), call);
-        self.gateway
-            .routing
-            .on_catalog_leader(call, request.get_ref(), local)
-            .await
-            .map(Response::new)
+        let message = request.get_ref();
+        let local = || self.fence_here(message, call);
+        self.gateway.routing.on_catalog_leader(call, message, local).await.map(Response::new)
     }
 
     async fn move_catalog(
@@ -372,11 +361,7 @@ impl RegionService for RegionApi {
     ) -> Result<Response<pb::MoveCatalogResponse>, Status> {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
         let local = || self.move_catalog_here(message, call);
-        self.gateway
-            .routing
-            .on_catalog_leader(call, request.get_ref(), local)
-            .await
-            .map(Response::new)
+        self.gateway.routing.on_catalog_leader(call, message, local).await.map(Response::new)
     }
 
     async fn remove_region(
@@ -384,12 +369,9 @@ impl RegionService for RegionApi {
         request: Request<pb::RemoveRegionRequest>,
     ) -> Result<Response<pb::RemoveRegionResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        let local = || self.remove_here(request.get_ref(), call);
-        self.gateway
-            .routing
-            .on_catalog_leader(call, request.get_ref(), local)
-            .await
-            .map(Response::new)
+        let message = request.get_ref();
+        let local = || self.remove_here(message, call);
+        self.gateway.routing.on_catalog_leader(call, message, local).await.map(Response::new)
     }
 
     async fn label_region(
@@ -397,7 +379,8 @@ impl RegionService for RegionApi {
         request: Request<pb::LabelRegionRequest>,
     ) -> Result<Response<pb::LabelRegionResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        let pb::LabelRegionRequest { name, set, remove, validate_only } = request.get_ref();
+        let message = request.get_ref();
+        let pb::LabelRegionRequest { name, set, remove, validate_only } = message;
         let (catalog, set) = (self.gateway.catalog(), set.clone().into_iter().collect());
         let local = || async {
             let labels = catalog.label_region(name, (&set, remove), *validate_only, call.deadline);
@@ -405,11 +388,7 @@ impl RegionService for RegionApi {
                 labels.await.map_err(|it| catalog_error_status(self.gateway.topology(), it))?;
             Ok(pb::LabelRegionResponse { labels: labels.into_iter().collect() })
         };
-        self.gateway
-            .routing
-            .on_catalog_leader(call, request.get_ref(), local)
-            .await
-            .map(Response::new)
+        self.gateway.routing.on_catalog_leader(call, message, local).await.map(Response::new)
     }
 
     async fn recover_region(
@@ -417,12 +396,9 @@ impl RegionService for RegionApi {
         request: Request<pb::RecoverRegionRequest>,
     ) -> Result<Response<pb::RecoverRegionResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        let local = || self.recover_here(request.get_ref(), call);
-        self.gateway
-            .routing
-            .on_catalog_leader(call, request.get_ref(), local)
-            .await
-            .map(Response::new)
+        let message = request.get_ref();
+        let local = || self.recover_here(message, call);
+        self.gateway.routing.on_catalog_leader(call, message, local).await.map(Response::new)
     }
 
     async fn start_repair(

@@ -259,10 +259,8 @@ impl ConflictService for ConflictApi {
     ) -> Result<Response<pb::GetConflictResponse>, Status> {
         let call = &self.gateway.call_options(&request);
         let limit = ReplyLimit::of(&request);
-        self.gateway
-            .routing
-            .across_splits(|| self.read_conflict(request.get_ref(), limit, call))
-            .await
+        let read = || self.read_conflict(request.get_ref(), limit, call);
+        self.gateway.routing.across_splits(read).await
     }
 
     async fn restore_conflict(
@@ -278,11 +276,8 @@ impl ConflictService for ConflictApi {
         request: Request<pb::ReviewConflictRequest>,
     ) -> Result<Response<pb::ReviewConflictResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.gateway
-            .routing
-            .across_splits(|| self.review(request.get_ref(), call))
-            .await
-            .map(Response::new)
+        let review = || self.review(request.get_ref(), call);
+        self.gateway.routing.across_splits(review).await.map(Response::new)
     }
 
     async fn list_open_conflicts(

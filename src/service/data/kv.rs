@@ -96,7 +96,7 @@ impl KvService for KvApi {
     ) -> Result<Response<Self::ScanStream>, Status> {
         let call = &self.gateway.call_options(&request);
         let limit = ReplyLimit::of(&request);
-        let stream = self.open_scan(request.into_inner(), call).await?;
+        let stream = self.open_scan(request.into_inner(), None, call).await?;
         let stream = stream.map_ok(move |response| limit.apply(response));
         Ok(reserved_stream(self.gateway.memory(), stream))
     }

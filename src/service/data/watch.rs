@@ -352,7 +352,7 @@ impl Watcher {
             let checkpoint = self.checkpoint();
             if checkpoint.resume_token != self.last_token {
                 self.last_token = checkpoint.resume_token.clone();
-                shared.metrics.watch_events_sent(1);
+                shared.metrics.watch_events.inc();
                 items.push(Ok(checkpoint));
             }
         }
@@ -423,7 +423,7 @@ impl Watcher {
                 },
                 () = tokio::time::sleep_until(next_checkpoint) => continue,
             }
-            self.shared.metrics.watcher_woken();
+            self.shared.metrics.watch_wakeups.inc();
         }
     }
 
@@ -556,7 +556,7 @@ impl Watcher {
         let shards_left = self.splits.shards_left(&self.feeds);
         let shard = u32::from(self.feeds[index].id.0);
         if batch.reset.is_some() {
-            self.shared.metrics.watch_reset_sent();
+            self.shared.metrics.watch_resets.inc();
         }
         let bytes_max = RESPONSE_BYTES_MAX.min(self.shared.gateway.limits().max_message_bytes / 4);
         if self.namespace.rule == Rule::Json {
@@ -600,7 +600,7 @@ impl Watcher {
 
     /// The channel must have had room. It still has, because only this task sends.
     fn send_now(&mut self, response: pb::WatchResponse) -> Result<(), EndReason> {
-        self.shared.metrics.watch_events_sent(response.events.len());
+        self.shared.metrics.watch_events.inc_by(response.events.len() as u64);
         let token = response.resume_token.clone();
         let memory = self.shared.gateway.memory().replies.charge(response.encoded_len());
         self.responses.try_send((response, memory)).map_err(|_| EndReason::ClientDisconnected)?;

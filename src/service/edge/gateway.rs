@@ -270,7 +270,19 @@ impl Gateway {
         });
     }
 
-    /// Waits until this node's replica can serve a read with this consistency.
+    /// Waits until the leader has applied all that its shard has committed. Fails on other replicas.
+    pub async fn read_latest(
+        &self,
+        shard: &Shard,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> Result<Revision, Status> {
+        let read = shard.prepare_read(namespace, &Consistency::Linearizable, deadline).await;
+        read.map_err(|error| self.status(error))
+    }
+
+    /// Waits until this node's replica can serve a read with this consistency. Fails if the region started over
+    /// while the read waited, because it may not have all data now.
     pub async fn prepare_read(
         &self,
         shard: &Shard,
@@ -284,7 +296,10 @@ impl Gateway {
                 Err(ShardError::NotLeader { leader, .. }) => leader,
                 result => {
                     let revision = result.map_err(|error| self.status(error))?;
-                    return self.check_seeded(shard, namespace, revision);
+                    if !namespace.is_system() {
+                        shard.check_seeded().map_err(|error| self.status(error))?;
+                    }
+                    return Ok(revision);
                 }
             };
             let has_ended =
@@ -313,8 +328,9 @@ impl Gateway {
                     shard.record_fresh(sent_at);
                     if !namespace.is_system() {
                         self.routing.check_user_data(shard)?;
+                        shard.check_seeded().map_err(|error| self.status(error))?;
                     }
-                    return self.check_seeded(shard, namespace, revision);
+                    return Ok(revision);
                 }
                 Err(status) if self.routing.learn_split(&status) => return Err(status),
                 // The leader has changed or does not respond.
@@ -324,19 +340,6 @@ impl Gateway {
                 }
             }
         }
-    }
-
-    /// Fails if the region started over while a read waited, because it may not have all data now.
-    fn check_seeded(
-        &self,
-        shard: &Shard,
-        namespace: NamespaceId,
-        revision: Revision,
-    ) -> Result<Revision, Status> {
-        if !namespace.is_system() {
-            shard.check_seeded().map_err(|error| self.status(error))?;
-        }
-        Ok(revision)
     }
 
     /// Asks the leader for a read index, once.

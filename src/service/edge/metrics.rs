@@ -39,12 +39,12 @@ pub struct Metrics {
     /// By the label `method`.
     methods: RwLock<BTreeMap<&'static str, Arc<MethodMetrics>>>,
     user_refusals: Family<Labels<1>, Counter>,
-    scanned_records: Counter,
+    pub scanned_records: Counter,
     watchers: Gauge,
-    watch_events: Counter,
-    watch_resets: Counter,
-    watch_wakeups: Counter,
-    watch_read_writes: Counter,
+    pub watch_events: Counter,
+    pub watch_resets: Counter,
+    pub watch_wakeups: Counter,
+    pub watch_read_writes: Counter,
     watch_ends: Family<Labels<1>, Counter>,
 }
 
@@ -227,26 +227,6 @@ impl Metrics {
         self.watchers.dec();
         let reason = reason.map_or("", Reason::as_str);
         self.watch_ends.get_or_create(&[("reason", reason)]).inc();
-    }
-
-    pub fn scan_has_read(&self, records: usize) {
-        self.scanned_records.inc_by(records as u64);
-    }
-
-    pub fn watch_events_sent(&self, events: usize) {
-        self.watch_events.inc_by(events as u64);
-    }
-
-    pub fn watcher_woken(&self) {
-        self.watch_wakeups.inc();
-    }
-
-    pub fn watch_writes_read(&self, writes: u64) {
-        self.watch_read_writes.inc_by(writes);
-    }
-
-    pub fn watch_reset_sent(&self) {
-        self.watch_resets.inc();
     }
 }
 

@@ -13,6 +13,7 @@
 
 use std::collections::HashMap;
 use std::time::Duration;
+use tombolo_core::ShardId;
 use tombolo_net::advice::{MAY_STAND, NEVER, RETRY, SAFE, SAME_ID, WRITE};
 use tombolo_net::code_name;
 use tonic::{Code, Status};
@@ -532,6 +533,11 @@ impl Reason {
         }
         details.add_help_link("Meaning and remedy", self.help_link());
         Status::with_error_details(self.code(), message, details)
+    }
+
+    /// A status with this reason, whose metadata names a shard.
+    pub fn in_shard(self, message: impl Into<String>, shard: ShardId) -> Status {
+        self.status(message, &[("shard", shard.to_string())])
     }
 }
 

@@ -8,7 +8,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use tombolo_control::CatalogError;
 use tombolo_core::{
-    DecodeError, MemberState, NamespaceId, ShardId,
+    DecodeError, MemberState, NamespaceId,
     catalog::Namespace,
     key::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, KeyError},
     members::DecisionError,
@@ -72,18 +72,12 @@ pub fn shard_error_status(topology: &Topology, error: ShardError) -> Status {
             Reason::NotLeader.status(text, &metadata)
         }
         ShardError::SplitMidway { shard } => interrupted(shard, text),
-        ShardError::NoQuorum { shard } => Reason::NoQuorum.status(text, &for_shard(shard)),
-        ShardError::OutcomeUnknown { shard, .. } => {
-            Reason::OutcomeUnknown.status(text, &for_shard(shard))
-        }
-        ShardError::Overloaded { shard } => Reason::Overloaded.status(text, &for_shard(shard)),
-        ShardError::RequestReused { shard } => {
-            Reason::RequestIdInvalid.status(text, &for_shard(shard))
-        }
-        ShardError::InvalidCommand { shard, .. } => {
-            Reason::RequestInvalid.status(text, &for_shard(shard))
-        }
-        ShardError::DiskFull { shard, .. } => Reason::DiskFull.status(text, &for_shard(shard)),
+        ShardError::NoQuorum { shard } => Reason::NoQuorum.in_shard(text, shard),
+        ShardError::OutcomeUnknown { shard, .. } => Reason::OutcomeUnknown.in_shard(text, shard),
+        ShardError::Overloaded { shard } => Reason::Overloaded.in_shard(text, shard),
+        ShardError::RequestReused { shard } => Reason::RequestIdInvalid.in_shard(text, shard),
+        ShardError::InvalidCommand { shard, .. } => Reason::RequestInvalid.in_shard(text, shard),
+        ShardError::DiskFull { shard, .. } => Reason::DiskFull.in_shard(text, shard),
         ShardError::ClockOutOfBounds { shard, clock } => {
             let offset = ("offset_ms", clock.offset_ms.to_string());
             let node = ("node_id", topology.node.to_string());
@@ -114,42 +108,34 @@ pub fn shard_error_status(topology: &Topology, error: ShardError) -> Status {
                 MemberState::Regressed => Reason::CountersWentBack,
                 MemberState::Active => Reason::Internal,
             };
-            reason.status(text, &for_shard(shard))
+            reason.in_shard(text, shard)
         }
         // `Gateway::status` also names the namespace, and the regions that are awaited.
         ShardError::Refused { shard, namespace, refusal } => {
             let (name, awaited) = (format!("#{namespace}"), BTreeSet::new());
             Refused { topology, shard, namespace, name, recorded: None, awaited }.status(refusal)
         }
-        ShardError::LacksRights { shard, .. } => {
-            Reason::RightsUnavailable.status(text, &for_shard(shard))
-        }
-        ShardError::SourceRejected { shard } => Reason::Internal.status(text, &for_shard(shard)),
-        ShardError::DeadlineExceeded { shard } => Reason::Deadline.status(text, &for_shard(shard)),
+        ShardError::LacksRights { shard, .. } => Reason::RightsUnavailable.in_shard(text, shard),
+        ShardError::SourceRejected { shard } => Reason::Internal.in_shard(text, shard),
+        ShardError::DeadlineExceeded { shard } => Reason::Deadline.in_shard(text, shard),
         ShardError::Locked { shard, decider } => {
             let metadata = [("shard", shard.to_string()), ("awaited_shard", decider.to_string())];
             Reason::Deadline.status(text, &metadata)
         }
-        ShardError::Stopped { shard } => Reason::ReplicaFailed.status(text, &for_shard(shard)),
+        ShardError::Stopped { shard } => Reason::ReplicaFailed.in_shard(text, shard),
         ShardError::Rebuilding { shard }
         | ShardError::Withheld { shard }
-        | ShardError::RecordsLost { shard } => {
-            Reason::ShardRebuilding.status(text, &for_shard(shard))
-        }
+        | ShardError::RecordsLost { shard } => Reason::ShardRebuilding.in_shard(text, shard),
         ShardError::TooLarge { .. } => Reason::BatchTooLarge.status(text, &[]),
         // The replica heals, and the others serve meanwhile.
         ShardError::Storage(StorageError::Corrupt { shard: Some(shard), .. }) => {
-            Reason::ShardRebuilding.status(text, &for_shard(shard))
+            Reason::ShardRebuilding.in_shard(text, shard)
         }
         ShardError::Storage(error) => {
             tombolo_log::error!(%error, "failed to read replica data");
             Reason::StorageFailed.status(text, &[])
         }
     }
-}
-
-fn for_shard(shard: ShardId) -> [(&'static str, String); 1] {
-    [("shard", shard.to_string())]
 }
 
 /// The status for an invalid key.

@@ -38,6 +38,7 @@ use tombolo_core::{RegionId, ShardId};
 use tombolo_edge::gateway::Gateway;
 use tombolo_replication::LinkChannels;
 
+pub use self::call::HolderClient;
 use self::{home::uploads::Uploads, rights::Waiting};
 use crate::nodes::Nodes;
 

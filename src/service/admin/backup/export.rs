@@ -16,13 +16,12 @@ use bytes::Bytes;
 use tombolo_core::{
     NamespaceId, Record, VersionVector,
     catalog::Namespace,
-    codec::{Codec as _, Writer},
     level,
     merkle::Tree,
     policy::{NamespacePolicy, Stage},
     repair::RecordDiff,
 };
-use tombolo_edge::{gateway::Gateway, reason::Reason};
+use tombolo_edge::{ask::encode, gateway::Gateway, reason::Reason};
 use tombolo_proto::v1::{self as pb, export_shard_response::Body};
 use tombolo_shard::{
     Shard,
@@ -176,7 +175,7 @@ impl Export {
         self.shard.check_not_rebuilding().map_err(|error| self.gateway.status(error))?;
         self.shard.check_open().map_err(|_| {
             let text = format!("shard {id} has moved to another node during the export");
-            Reason::NoLeader.status(text, &[("shard", id.to_string())])
+            Reason::NoLeader.in_shard(text, id)
         })
     }
 
@@ -216,11 +215,9 @@ pub(super) fn changing() -> Status {
 }
 
 fn cut(head: pb::NamespaceCut, snapshot: &NamespaceSnapshot<'_>) -> pb::NamespaceCut {
-    let mut branches = Writer::default();
-    snapshot.branches().encode(&mut branches);
     pb::NamespaceCut {
         frontier: snapshot.frontier().to_bytes(),
-        branches: branches.finish(),
+        branches: encode(snapshot.branches()),
         tree: encode_tree(snapshot.tree()),
         ..head
     }

@@ -18,7 +18,6 @@ use tombolo_edge::{
     hosts::Route,
     reason::Reason,
 };
-use tombolo_peers::regions::commits::read_latest;
 use tombolo_shard::Shard;
 use tombolo_tasks::blocking;
 use tonic::Status;
@@ -139,10 +138,7 @@ fn may_have_part(
 }
 
 fn find_pin(snapshots: &BackupSnapshots, id: u64, shard: &Shard) -> Result<Arc<Pin>, Status> {
-    let lost = || {
-        Reason::PinLost
-            .status("the shard's leader has no snapshot", &[("shard", shard.id().to_string())])
-    };
+    let lost = || Reason::PinLost.in_shard("the shard's leader has no snapshot", shard.id());
     snapshots.find(id, shard.id()).ok_or_else(lost)
 }
 
@@ -229,7 +225,7 @@ impl Question for FindLaterParts {
         shard: &Shard,
         deadline: Instant,
     ) -> Result<Bytes, Status> {
-        read_latest(snapshots.as_ref(), shard, deadline).await?;
+        snapshots.regions.gateway().read_latest(shard, NamespaceId::DEFAULT, deadline).await?;
         let (pin, mut actors) =
             (find_pin(snapshots, self.id, shard)?, decode::<BTreeSet<Actor>>(&self.actors)?);
         let mut frontiers = shard.store().frontiers();

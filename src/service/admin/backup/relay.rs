@@ -56,7 +56,7 @@ impl Relay<'_> {
                 "the host of shard {shard} has failed during the export: {}",
                 status.message()
             );
-            Reason::NoLeader.status(text, &[("shard", shard.to_string())])
+            Reason::NoLeader.in_shard(text, shard)
         };
         Ok(messages.into_inner().map_err(with_reason).boxed())
     }

@@ -17,7 +17,6 @@ use tombolo_edge::{
     reason::Reason,
 };
 use tombolo_proto::v1 as pb;
-use tombolo_shard::Consistency;
 use tonic::Status;
 
 use super::{
@@ -129,9 +128,7 @@ async fn content_of(
     deadline: Instant,
 ) -> Result<Bytes, Status> {
     let (id, shard) = (decode(field, attachment)?, gateway.shards().catalog_shard());
-    let consistency = Consistency::Linearizable;
-    let on_leader = shard.prepare_read(NamespaceId::CATALOG, &consistency, deadline).await;
-    on_leader.map_err(|error| gateway.status(error))?;
+    gateway.read_latest(shard, NamespaceId::CATALOG, deadline).await?;
     if !attachment.content.is_empty() {
         return Ok(stored_form(field, &attachment.content).into_owned().into());
     }

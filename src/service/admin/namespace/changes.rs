@@ -120,14 +120,9 @@ impl NamespaceApi {
                 && let present = topology.policies.in_force(namespace)
                 && let Ok(goal) = wanted(namespace, &present)
             {
-                self.check_encrypted_holders(
-                    &present.version.settings,
-                    &goal.settings,
-                    call.deadline,
-                )
-                .await?;
+                let settings = &present.version.settings;
+                self.check_encrypted_holders(settings, &goal.settings, call.deadline).await?;
                 if !is_dry && !message.keep_deadlines {
-                    let settings = &present.version.settings;
                     self.check_max_ttl(namespace, settings, &goal.settings, call.deadline).await?;
                 }
             }

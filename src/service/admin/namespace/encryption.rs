@@ -13,6 +13,7 @@ use tombolo_core::{
     roster::list,
 };
 use tombolo_peers::regions::describe;
+use tombolo_proto::internal::v1::DescribeRequest;
 use tonic::Status;
 
 use super::NamespaceApi;
@@ -44,7 +45,9 @@ impl NamespaceApi {
         }
         let busy = |it: &str| PolicyError::Busy { text: text(it), regions: [region].into() };
         let nodes = |ids: Vec<u64>| list("node", &BTreeSet::from_iter(ids));
-        match describe::ask_unencrypted(self.values.regions(), region, deadline).await {
+        let message = DescribeRequest { asks_encryption: true, ..Default::default() };
+        let answer = describe::ask(self.values.regions(), region, message, deadline).await;
+        match answer.and_then(|answer| answer.unencrypted) {
             None => Some(busy("does not respond")),
             Some(it) if !it.plain.is_empty() => Some(PolicyError::Invalid(text(&format!(
                 "has unencrypted files on {}; replace each by a node with storage.key_file or \

@@ -96,10 +96,8 @@ impl Question for DescribeIndexes {
         shard: &Shard,
         deadline: Instant,
     ) -> Result<Self::Answer, Status> {
-        let (id, namespace) = (
-            NamespaceId(self.namespace),
-            gateway.namespace_of_number(self.namespace, deadline).await?,
-        );
+        let id = NamespaceId(self.namespace);
+        let namespace = gateway.namespace_of_number(self.namespace, deadline).await?;
         gateway.require_held(shard, id, deadline).await?;
         let (store, ids) = (shard.store().clone(), self.ids.clone());
         let keys = gateway.shards().size_in(shard, &namespace).map_or(0, |size| size.keys);

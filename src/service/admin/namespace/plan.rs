@@ -13,7 +13,7 @@ use tombolo_core::{
 use tombolo_edge::convert::region_names;
 use tombolo_peers::regions::{RegionCalls, describe};
 use tombolo_proto::{
-    internal::v1::{DescribeResponse, DescribedSize},
+    internal::v1::{DescribeRequest, DescribeResponse, DescribedSize},
     v1 as pb,
 };
 use tombolo_shard::catalog::Topology;
@@ -91,7 +91,8 @@ pub(super) async fn describe_all(
     deadline: Instant,
 ) -> Described {
     let answers = regions.iter().map(|&region| async move {
-        Some((region, describe::ask(calls, region, namespace, deadline).await?))
+        let message = DescribeRequest { namespace: namespace.0, ..Default::default() };
+        Some((region, describe::ask(calls, region, message, deadline).await?))
     });
     join_all(answers).await.into_iter().flatten().collect()
 }

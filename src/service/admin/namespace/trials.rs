@@ -8,11 +8,9 @@ use tombolo_control::PolicyOutcome;
 use tombolo_core::RegionId;
 use tombolo_data::values::Values;
 use tombolo_edge::gateway::{RetrySafety, halfway_to};
-use tombolo_proto::{
-    internal::v1::{self as internal, holder_service_client::HolderServiceClient},
-    v1 as pb,
-};
-use tonic::{Request, Status};
+use tombolo_peers::regions::HolderClient;
+use tombolo_proto::{internal::v1 as internal, v1 as pb};
+use tonic::Status;
 
 /// The setting that names an attachment.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -75,8 +73,6 @@ async fn ask_region(
         return values.try_attachment(message, deadline).await;
     }
     let target = (region, values.gateway().topology().catalog_shard());
-    let send = |channel, request: Request<internal::TryAttachmentRequest>| async move {
-        HolderServiceClient::new(channel).try_attachment(request).await
-    };
+    let send = async |mut client: HolderClient, request| client.try_attachment(request).await;
     values.regions().call_region(target, message, RetrySafety::ReadOnly, deadline, send).await
 }

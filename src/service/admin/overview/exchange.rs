@@ -129,8 +129,7 @@ impl Peer {
             region,
             include_traffic,
             history_after_seconds,
-            include_last_reports: false,
-            is_routine: false,
+            ..Default::default()
         }
     }
 

@@ -51,13 +51,8 @@ impl Overview {
             }
             self.fetch_regions(false, true, Instant::now() + RESPONSE_TIME).await;
             let is_fine = |region: &Region| self.peer(region.id).is_fine();
-            idle = self
-                .gateway
-                .topology()
-                .peers()
-                .iter()
-                .all(is_fine)
-                .then(|| (applied, Instant::now()));
+            let all_are_fine = self.gateway.topology().peers().iter().all(is_fine);
+            idle = all_are_fine.then(|| (applied, Instant::now()));
             let reports = self.last_reports();
             let answers = |id| Some(self.peer(region_id(id)?).contact() == Some(Contact::Answered));
             let contacts =

@@ -21,7 +21,7 @@ use tombolo_edge::{
 };
 use tombolo_peers::regions::{
     RegionCalls,
-    commits::{ConfirmParts, Survey, is_own_commit, read_latest},
+    commits::{ConfirmParts, Survey, is_own_commit},
 };
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{AppliedPart, Shard, ShardError};
@@ -174,7 +174,7 @@ impl Question for ListIncomplete {
         shard: &Shard,
         deadline: Instant,
     ) -> Result<Incomplete, Status> {
-        read_latest(regions.gateway(), shard, deadline).await?;
+        regions.gateway().read_latest(shard, NamespaceId::DEFAULT, deadline).await?;
         self.search(regions, shard, deadline).await.map_err(|it| regions.gateway().status(it))
     }
 }

@@ -16,7 +16,7 @@ use tombolo_edge::{
     methods::{EveryNode, ForwardedRequest},
 };
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Consistency, Shard};
+use tombolo_shard::Shard;
 use tonic::{Request, Status};
 
 use super::{PEER_TIMEOUT, RegionApi};
@@ -52,8 +52,7 @@ impl Question for LeaderTerm {
         shard: &Shard,
         deadline: Instant,
     ) -> Result<Confirmed, Status> {
-        let read = shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline);
-        let term = read.await.map_err(|error| gateway.status(error))?.term;
+        let term = gateway.read_latest(shard, NamespaceId::CATALOG, deadline).await?.term;
         // Responses go by this view, which lags behind the group's.
         gateway.routing.require_leader(shard)?;
         Ok(Confirmed { term, node: gateway.topology().node.0, is_sealed: shard.is_sealed() })

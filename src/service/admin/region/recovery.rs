@@ -12,8 +12,8 @@ use tombolo_edge::{
     reason::Reason,
     status::region_not_found,
 };
-use tombolo_peers::regions::describe::ask_membership;
-use tombolo_proto::v1 as pb;
+use tombolo_peers::regions::describe;
+use tombolo_proto::{internal::v1::DescribeRequest, v1 as pb};
 use tombolo_shard::catalog::Region;
 use tonic::Status;
 
@@ -107,7 +107,9 @@ impl RegionApi {
             all.retain(|_, facts| facts.writers.get(&region.id) == Some(&listed.incarnation));
             written.extend(all.into_keys());
         }
-        let answer = Box::pin(ask_membership(&self.calls, region.id, call.deadline)).await;
+        let message = DescribeRequest { asks_membership: true, ..Default::default() };
+        let answer = Box::pin(describe::ask(&self.calls, region.id, message, call.deadline)).await;
+        let answer = answer.and_then(|answer| answer.membership);
         let Some(answer) = answer else { return Ok(Finding::default()) };
         let reported: BTreeMap<ShardId, Member> = decode(&answer.members)?;
         Ok(Finding {

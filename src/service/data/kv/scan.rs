@@ -117,8 +117,7 @@ struct TypedKey {
 impl Scan {
     /// Validates the request.
     fn new(
-        gateway: Arc<Gateway>,
-        metrics: Arc<Metrics>,
+        api: &super::KvApi,
         namespace: Allowed,
         (request, query): (pb::ScanRequest, Option<Box<Query>>),
         session: SessionToken,
@@ -143,8 +142,8 @@ impl Scan {
             memory,
             is_throttled: false,
             range: None,
-            gateway,
-            metrics,
+            gateway: Arc::clone(&api.gateway),
+            metrics: Arc::clone(api.admission.metrics()),
             namespace,
         };
         scan.seek().map(|()| scan)
@@ -326,13 +325,8 @@ impl Scan {
         self.fill().await?;
         let first = self.first_shard().and_then(|shard| shard.page.pop_front());
         let Some((key, record)) = first else { return Ok(None) };
-        let scope = self.scope();
-        Ok(Some(scope.encode_key_result(
-            &self.namespace,
-            key,
-            Some(&record),
-            self.request.keys_only,
-        )))
+        let keys_only = self.request.keys_only;
+        Ok(Some(self.scope().encode_key_result(&self.namespace, key, Some(&record), keys_only)))
     }
 
     /// Assembles the next document from all its records.
@@ -349,12 +343,8 @@ impl Scan {
             self.fill().await?;
         }
         let scope = self.scope();
-        Ok(Some(scope.encode_document(
-            key,
-            &nodes.at_time(scope.now),
-            &frontier,
-            self.request.keys_only,
-        )))
+        let nodes = nodes.at_time(scope.now);
+        Ok(Some(scope.encode_document(key, &nodes, &frontier, self.request.keys_only)))
     }
 
     /// Assembles the next key's elements, and skips those above the limit.
@@ -417,7 +407,8 @@ impl Scan {
     }
 
     fn set_pages(&mut self, mut pages: BTreeMap<ShardId, ScanPage>) {
-        self.metrics.scan_has_read(pages.values().map(|page| page.records.len()).sum());
+        let records = pages.values().map(|page| page.records.len() as u64).sum();
+        self.metrics.scanned_records.inc_by(records);
         for shard in &mut self.shards {
             if let Some(page) = pages.remove(&shard.id) {
                 shard.set_page(page);

@@ -17,11 +17,7 @@ use super::{Scope, Values, kv::delete_response};
 macro_rules! commit_of {
     ($message:ident, $action:expr, $expiration:expr) => {
         pb::CommitRequest {
-            purpose: None,
-            oversized: false,
-            attempt: None,
             namespace: $message.namespace,
-            checks: Vec::new(),
             writes: vec![pb::Write {
                 key: $message.key,
                 context: $message.context,
@@ -32,6 +28,7 @@ macro_rules! commit_of {
             client_number: $message.client_number,
             session_token: $message.session_token,
             ack_regions: $message.ack_regions,
+            ..Default::default()
         }
     };
 }

@@ -13,8 +13,9 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tombolo_core::{
-    Dot, HybridTime, Record,
+    Dot, HybridTime, Record, VersionVector,
     catalog::Namespace,
     command::{Check, Condition, Write, WriteResult},
     level,
@@ -275,12 +276,7 @@ impl LockCommit<'_> {
         Ok(pb::CommitResponse {
             committed: true,
             results: vec![result],
-            session_token: self.gateway().token(
-                SessionToken::default(),
-                namespace,
-                shard.id(),
-                &written.context,
-            ),
+            session_token: self.token(&written.context),
             revision: Some(encode_revision(revision)),
             ..Default::default()
         })
@@ -331,15 +327,15 @@ impl LockCommit<'_> {
         let (versions, context) = scope.encode_versions(self.lock.key, Some(record), false);
         pb::CommitResponse {
             failed_checks: vec![pb::FailedCheck { check: 0, versions, context }],
-            session_token: self.gateway().token(
-                SessionToken::default(),
-                self.namespace,
-                self.shard.id(),
-                record.context(),
-            ),
+            session_token: self.token(record.context()),
             revision,
             ..Default::default()
         }
+    }
+
+    /// The token of a new session that has seen these writes.
+    fn token(&self, seen: &VersionVector) -> Bytes {
+        self.gateway().token(SessionToken::default(), self.namespace, self.shard.id(), seen)
     }
 
     async fn record(&self) -> Result<Record, Status> {

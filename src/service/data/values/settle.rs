@@ -22,7 +22,7 @@ use tombolo_edge::{
     reason::Reason,
 };
 use tombolo_proto::v1::{self as pb, resolve_conflict_request::Choice};
-use tombolo_shard::{Consistency, Shard, ShardError, WriteOutcome};
+use tombolo_shard::{Shard, ShardError, WriteOutcome};
 use tonic::Status;
 
 use super::{
@@ -262,12 +262,11 @@ impl Values {
             return Err(Reason::RequestIdInvalid
                 .status("the request id was used for a commit without writes", &[]));
         };
-        let mut session = SessionToken::default();
-        session.observe(namespace.id, shard.id(), &context);
+        let session = SessionToken::default();
         Ok(pb::ResolveConflictResponse {
             dot: Some(encode_dot(dot)),
             context: Scope::new(&self.gateway, namespace.id).encode_context(key, &context),
-            session_token: self.gateway.session_token(session),
+            session_token: self.gateway.token(session, namespace, shard.id(), &context),
             write_time: Some(timestamp(time)),
             hybrid_time: time.to_bits(),
             revision: Some(encode_revision(reply.revision)),
@@ -320,9 +319,8 @@ impl Values {
             Choice::Dot(dot) => decode_dot(*dot)?,
         };
         let to_status = |error: ShardError| self.gateway.status(error);
-        let consistency = Consistency::Linearizable;
         // Returns "not leader" on other nodes, and the caller forwards the request.
-        shard.prepare_read(namespace.id, &consistency, call.deadline).await.map_err(to_status)?;
+        self.gateway.read_latest(shard, namespace.id, call.deadline).await?;
         let record = shard.record(namespace.id, key).await.map_err(to_status)?.unwrap_or_default();
         self.gateway.check_still_held(shard, namespace.id)?;
         let sibling = |dot: Dot| record.siblings().iter().find(|sibling| sibling.dot == dot);

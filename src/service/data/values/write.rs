@@ -25,7 +25,7 @@ use tombolo_core::{
 };
 use tombolo_edge::reason::Reason;
 use tombolo_peers::regions::rights::write_with_rights;
-use tombolo_shard::{Consistency, Shard, WriteReply};
+use tombolo_shard::{Shard, WriteReply};
 use tonic::Status;
 
 use super::{
@@ -124,14 +124,8 @@ impl Values {
             && !whole.has_effect
             && !(write.operations.is_empty() && write.mutations.is_empty())
         {
-            Box::pin(self.check_lag(
-                shard,
-                namespace,
-                write,
-                Duration::from_millis(max_lag_ms),
-                deadline,
-            ))
-            .await?;
+            let max_lag = Duration::from_millis(max_lag_ms);
+            Box::pin(self.check_lag(shard, namespace, write, max_lag, deadline)).await?;
         }
 
         let indexes = policy.as_ref().map(|policy| &policy.version().settings.indexes);
@@ -161,11 +155,8 @@ impl Values {
         deadline: Instant,
     ) -> Result<(), Status> {
         self.gateway.routing.require_leader(shard)?;
-        let lag = shard
-            .risk()
-            .lag_beyond(namespace.id, max_lag, deadline)
-            .await
-            .map_err(|error| self.gateway.status(error))?;
+        let lag = shard.risk().lag_beyond(namespace.id, max_lag, deadline).await;
+        let lag = lag.map_err(|error| self.gateway.status(error))?;
         let Some(lag) = lag else { return Ok(()) };
         if !self.may_refuse(shard, write, deadline).await? {
             return Ok(());
@@ -219,9 +210,7 @@ impl Values {
         let to_status = |error| self.gateway.status(error);
         if let Some(request) = write.request {
             // A new leader may not have applied the first attempt yet.
-            let ready =
-                shard.prepare_read(write.namespace, &Consistency::Linearizable, deadline).await;
-            ready.map_err(to_status)?;
+            self.gateway.read_latest(shard, write.namespace, deadline).await?;
             if shard.request_result(request).await.map_err(to_status)?.is_some() {
                 return Ok(false);
             }

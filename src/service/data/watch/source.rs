@@ -268,9 +268,8 @@ impl ShardFeed {
 
     fn note_read(&mut self, shared: &Shared, before: &Cursor, batch: &FeedBatch) {
         if before.is_live() {
-            shared
-                .metrics
-                .watch_writes_read(self.cursor().delivered.events_beyond(&before.delivered));
+            let writes = self.cursor().delivered.events_beyond(&before.delivered);
+            shared.metrics.watch_read_writes.inc_by(writes);
         }
         self.observe(&batch.head);
     }

@@ -65,7 +65,7 @@ impl Watcher {
             return Ok(false);
         };
         self.take_step(SplitEvent::InheritedReset(ancestor), encode_reset(reason)).await?;
-        self.shared.metrics.watch_reset_sent();
+        self.shared.metrics.watch_resets.inc();
         Ok(true)
     }
 

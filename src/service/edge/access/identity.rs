@@ -120,7 +120,7 @@ impl Control {
             Ok(()) if self.shards.has_caught_up() => refusal,
             Ok(()) => {
                 let text = "this node has just started, and may not know all users and tokens yet";
-                Reason::NoLeader.status(text, &[("shard", shard.id().to_string())])
+                Reason::NoLeader.in_shard(text, shard.id())
             }
             Err(error) => shard_error_status(self.shards.topology(), error),
         }

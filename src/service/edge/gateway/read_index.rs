@@ -6,7 +6,7 @@ use prost::Message;
 use tokio::time::Instant;
 use tombolo_core::{NamespaceId, ShardId};
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
-use tombolo_shard::{Consistency, Shard, catalog::Node};
+use tombolo_shard::{Shard, catalog::Node};
 use tonic::{Response, Status, metadata::MetadataMap};
 
 use super::{Gateway, with_metadata};
@@ -27,9 +27,8 @@ impl ReadIndex {
         gateway: &Gateway,
         shard: &Shard,
     ) -> Result<internal::ReadIndexResponse, Status> {
-        let (latest, deadline) = (Consistency::Linearizable, Instant::now() + TIMEOUT);
-        let revision = shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await;
-        let revision = revision.map_err(|error| gateway.status(error))?;
+        let deadline = Instant::now() + TIMEOUT;
+        let revision = gateway.read_latest(shard, NamespaceId::CATALOG, deadline).await?;
         shard.group().announce(revision.index);
         Ok(internal::ReadIndexResponse { term: revision.term, index: revision.index })
     }

@@ -95,12 +95,8 @@ impl Gateway {
         shards: &RangeShards,
         deadline: Instant,
     ) -> Result<(), Status> {
-        self.require_of_all(
-            RequireHeld { namespace: namespace.0, may_be_leaving: false },
-            shards,
-            deadline,
-        )
-        .await
+        let question = RequireHeld { namespace: namespace.0, may_be_leaving: false };
+        self.require_of_all(question, shards, deadline).await
     }
 
     /// Like [`Self::require_all_held`], but also accepts a region that has not handed its data over yet.
@@ -109,12 +105,8 @@ impl Gateway {
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<(), Status> {
-        self.require_of_all(
-            RequireHeld { namespace: namespace.0, may_be_leaving: true },
-            &RangeShards::default(),
-            deadline,
-        )
-        .await
+        let question = RequireHeld { namespace: namespace.0, may_be_leaving: true };
+        self.require_of_all(question, &RangeShards::default(), deadline).await
     }
 
     async fn require_of_all(

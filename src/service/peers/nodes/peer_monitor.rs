@@ -142,9 +142,10 @@ impl PeerMonitor {
                     .then(|| Duration::from_micros(it.majority_trip_us))
             };
             if self.admission.backlog().has_waiting() {
-                self.nodes.forget_trips();
+                self.nodes.trips.lock().forget();
             }
-            self.nodes.judge_trips(&results.iter().map(|(&id, it)| (id, trip_of(it))).collect());
+            let trips = results.iter().map(|(&id, response)| (id, trip_of(response))).collect();
+            self.nodes.trips.lock().judge(self.gateway.topology().nodes().len(), &trips);
             self.clock().set_non_voters(self.non_voters());
             let state = self.clock().state();
             let accurate = self.nodes_with_accurate_clocks();
@@ -337,7 +338,8 @@ impl PeerMonitor {
         let (begun, sent_us) = (Instant::now(), self.clock().monotonic_us());
         let mut response = client.probe(request).await?.into_inner();
         let received_us = self.clock().monotonic_us();
-        self.nodes.record_trip(node.id, begun.elapsed());
+        let trip = begun.elapsed();
+        self.nodes.trips.lock().record(node.id, trip);
         self.clock().add_sample(node.id, sent_us, received_us, response.wall_us);
         self.nodes.learn_fence(response.fence.take());
         statuses::record(control, node.id, &mut response);

@@ -169,21 +169,13 @@ impl Nodes {
                     .map_err(|it| Status::invalid_argument(it.to_string()))?;
                 let change = |present: &Roster| {
                     // A survivor may remember a roster that only lost nodes had in their logs.
-                    let is_behind = present.version + 1 < next.version;
-                    Ok((
-                        (),
-                        if is_behind {
-                            Some(present.renewed())
-                        } else {
-                            next.follows(present).then(|| next.clone())
-                        },
-                    ))
+                    if present.version + 1 < next.version {
+                        return Ok(((), Some(present.renewed())));
+                    }
+                    Ok(((), next.follows(present).then(|| next.clone())))
                 };
-                gateway
-                    .placement()
-                    .change_roster(deadline, change)
-                    .await
-                    .map_err(|it| self.nodes_status(it))
+                let changed = gateway.placement().change_roster(deadline, change).await;
+                changed.map_err(|error| self.nodes_status(error))
             }
             Step::Region(_) if is_leader => {
                 let decided = gateway.catalog().finish_forced_recovery(deadline).await;

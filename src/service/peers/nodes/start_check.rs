@@ -198,5 +198,5 @@ pub(crate) fn check_heard_if_asked(metadata: &MetadataMap, shard: &Shard) -> Res
 
 fn not_heard(shard: &Shard) -> Status {
     let text = "the leader has not heard from the other regions yet";
-    Reason::NoLeader.status(text, &[("shard", shard.id().to_string())])
+    Reason::NoLeader.in_shard(text, shard.id())
 }

@@ -72,21 +72,15 @@ fn encode_split((id, split): (ShardId, ShardSplit)) -> pb::SplitReport {
 }
 
 fn decode_split(report: pb::SplitReport) -> Option<(ShardId, ShardSplit)> {
-    let pb::SplitReport {
-        shard,
-        is_prepared,
-        is_sealed,
-        copied_bytes,
-        total_bytes,
-        waits_for,
-        is_flushed,
-        awaits_flushes,
-    } = report;
-    let phase = SplitPhase::of_replica(is_prepared, is_sealed);
-    Some((
-        ShardId(shard.try_into().ok()?),
-        ShardSplit { phase, copied_bytes, total_bytes, waits_for, is_flushed, awaits_flushes },
-    ))
+    let split = ShardSplit {
+        phase: SplitPhase::of_replica(report.is_prepared, report.is_sealed),
+        copied_bytes: report.copied_bytes,
+        total_bytes: report.total_bytes,
+        waits_for: report.waits_for,
+        is_flushed: report.is_flushed,
+        awaits_flushes: report.awaits_flushes,
+    };
+    Some((ShardId(report.shard.try_into().ok()?), split))
 }
 
 fn encode(id: ShardId, status: ShardStatus, sizes: QuotaSizes) -> pb::ShardStatus {

@@ -30,19 +30,19 @@ pub(super) struct Trips {
 }
 
 impl Trips {
-    fn record(&mut self, node: NodeId, trip: Duration) {
+    pub(super) fn record(&mut self, node: NodeId, trip: Duration) {
         let recent = self.recent.entry(node).or_default();
         recent.push_front(trip);
         recent.truncate(PROBES);
     }
 
     /// On an overloaded node, all probes are slow. It then neither counts as slow, nor makes another node look slow.
-    fn forget(&mut self) {
+    pub(super) fn forget(&mut self) {
         self.recent.clear();
     }
 
     /// `others` are the nodes that respond, of `count` in all. Each has its own round trip to a majority, if it could lead.
-    fn judge(&mut self, count: usize, others: &BTreeMap<NodeId, Option<Duration>>) {
+    pub(super) fn judge(&mut self, count: usize, others: &BTreeMap<NodeId, Option<Duration>>) {
         self.recent.retain(|node, _| others.contains_key(node));
         let measured = self.recent.values().filter(|recent| recent.len() == PROBES);
         let mut trips = Vec::from_iter(measured.filter_map(|recent| recent.iter().min().copied()));
@@ -61,18 +61,6 @@ impl Trips {
 }
 
 impl Nodes {
-    pub(crate) fn record_trip(&self, node: NodeId, trip: Duration) {
-        self.trips.lock().record(node, trip);
-    }
-
-    pub(crate) fn forget_trips(&self) {
-        self.trips.lock().forget();
-    }
-
-    pub(crate) fn judge_trips(&self, others: &BTreeMap<NodeId, Option<Duration>>) {
-        self.trips.lock().judge(self.gateway.topology().nodes().len(), others);
-    }
-
     pub(crate) fn majority_trip(&self) -> Option<Duration> {
         self.trips.lock().majority
     }

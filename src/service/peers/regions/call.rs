@@ -1,8 +1,8 @@
 //! Sends a call to another region, and finds a node there that can answer it.
 
-use std::time::Duration;
+use std::{any::Any, time::Duration};
 
-use futures::TryFutureExt as _;
+use futures::{FutureExt as _, TryFutureExt as _, future::BoxFuture};
 use tokio::time::Instant;
 use tombolo_core::{RegionId, ShardId};
 use tombolo_edge::{
@@ -15,6 +15,7 @@ use tombolo_edge::{
     trace::{count_remote_wait, pass_on},
 };
 use tombolo_net::{Ping, ping};
+use tombolo_proto::internal::v1::holder_service_client::HolderServiceClient;
 use tombolo_replication::{LeaderSearch, identify_call, leader_hint};
 use tombolo_shard::catalog::Region;
 use tombolo_trace::{Entered, Stage};
@@ -26,6 +27,14 @@ use super::RegionCalls;
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node that has answered within this time gets a call without a ping.
 const ALIVE_TIME: Duration = Duration::from_secs(2);
+
+pub type HolderClient = HolderServiceClient<Channel>;
+
+/// A reply without its type, so that all calls share one copy of the code that finds a node.
+type AnyReply = Box<dyn Any + Send>;
+type AnyResponse = Result<Response<AnyReply>, Status>;
+/// Puts the message into a request that has only its metadata, and sends it.
+type SendMessage<'a> = dyn Fn(Channel, Request<()>) -> BoxFuture<'a, AnyResponse> + Sync + 'a;
 
 /// Which node of a region executes a call.
 #[derive(Clone, Copy)]
@@ -41,12 +50,12 @@ enum Callee {
 pub(super) struct Destination(RegionId, String);
 
 /// The outcome of a call to one node.
-enum Attempt<R> {
+enum Attempt {
     /// The address cannot be used.
     Invalid(Status),
     /// The node has not answered a ping, and was not sent the message.
     Silent,
-    Sent(Result<Response<R>, Status>),
+    Sent(AnyResponse),
 }
 
 impl RegionCalls {
@@ -56,20 +65,24 @@ impl RegionCalls {
     /// # Errors
     /// The region's own error, which has a reason; `REGION_UNREACHABLE` if the message had no effect; or
     /// `OUTCOME_UNKNOWN`. `SPLIT_PENDING` names the one of the two regions that must split first.
-    pub async fn call_region<M: Clone, R, F>(
+    pub async fn call_region<M: Clone + Sync, R: Send + 'static, F>(
         &self,
         (region, shard): (RegionId, ShardId),
         message: &M,
         safety: RetrySafety,
         deadline: Instant,
-        send: impl Fn(Channel, Request<M>) -> F,
+        send: impl Fn(HolderClient, Request<M>) -> F + Sync,
     ) -> Result<R, Status>
     where
-        F: Future<Output = Result<Response<R>, Status>>,
+        F: Future<Output = Result<Response<R>, Status>> + Send,
     {
         let peer = self.gateway.topology().region(region);
         let peer = peer.ok_or_else(|| region_not_found(&region.to_string()))?;
-        self.call((&peer, Callee::Leader(shard)), message, safety, deadline, send).await
+        let send = |channel, head: Request<()>| {
+            let response = send(HolderClient::new(channel), head.map(|()| message.clone()));
+            response.map_ok(|response| response.map(erase)).boxed()
+        };
+        self.call((&peer, Callee::Leader(shard)), safety, deadline, &send).await.map(downcast)
     }
 
     /// Begins the next call on a shard at this node, if it answers a ping.
@@ -89,23 +102,21 @@ impl RegionCalls {
         let home = topology.region(topology.catalog_home()).ok_or_else(|| {
             Reason::Internal.status("the catalog's home region is not in the topology", &[])
         })?;
-        let send =
-            |channel, request: Request<M>| forward::send(channel, request).map_ok(Response::new);
-        self.call((&home, Callee::CatalogHome), message, message.retry_safety(), deadline, send)
-            .await
+        let send = |channel, head: Request<()>| {
+            let reply = forward::send(channel, head.map(|()| message.clone()));
+            reply.map_ok(|reply| Response::new(erase(reply))).boxed()
+        };
+        let safety = message.retry_safety();
+        self.call((&home, Callee::CatalogHome), safety, deadline, &send).await.map(downcast)
     }
 
-    async fn call<M: Clone, R, F>(
+    async fn call(
         &self,
         (peer, callee): (&Region, Callee),
-        message: &M,
         safety: RetrySafety,
         deadline: Instant,
-        send: impl Fn(Channel, Request<M>) -> F,
-    ) -> Result<R, Status>
-    where
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
+        send: &SendMessage<'_>,
+    ) -> Result<AnyReply, Status> {
         let leader = match callee {
             Callee::Leader(shard) => Some((peer.id, shard)),
             Callee::CatalogHome => None,
@@ -121,14 +132,8 @@ impl RegionCalls {
         while let Some(address) = search.next() {
             let is_last = search.is_exhausted() && peer.link_addresses.contains(&address);
             let is_trusted = (is_last && !pings_last) || alive.as_ref() == Some(&address);
-            let attempt = self.attempt(
-                (peer, &address),
-                is_trusted,
-                message,
-                stage.as_ref(),
-                deadline,
-                &send,
-            );
+            let attempt =
+                self.attempt((peer, &address), is_trusted, stage.as_ref(), deadline, send);
             // On the heap, so that the futures of requests that stay in the region are small.
             let status = match Box::pin(attempt).await {
                 Attempt::Invalid(status) => return Err(status),
@@ -153,10 +158,8 @@ impl RegionCalls {
                 // This node may only lag behind its region.
                 (Some(Reason::SplitPending), Some(_)) => unsplit = Some(status.clone()),
                 (Some(Reason::ShardSplit), Some((_, shard))) => {
-                    return Err(self
-                        .gateway
-                        .routing
-                        .split_pending(self.gateway.topology().region, shard));
+                    let region = self.gateway.topology().region;
+                    return Err(self.gateway.routing.split_pending(region, shard));
                 }
                 (Some(_), _) => return Err(status),
                 (None, Some(leader)) => {
@@ -187,18 +190,14 @@ impl RegionCalls {
     }
 
     /// Sends a message to one node; unless it is trusted, only after it has answered a ping.
-    async fn attempt<M: Clone, R, F>(
+    async fn attempt(
         &self,
         (peer, address): (&Region, &str),
         is_trusted: bool,
-        message: &M,
         stage: Option<&Entered>,
         deadline: Instant,
-        send: &impl Fn(Channel, Request<M>) -> F,
-    ) -> Attempt<R>
-    where
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
+        send: &SendMessage<'_>,
+    ) -> Attempt {
         let (channel, motion) = match self.links.with_motion(&peer.name, address) {
             Ok(channel) => channel,
             Err(error) => return Attempt::Invalid(Reason::Internal.status(error.to_string(), &[])),
@@ -212,7 +211,7 @@ impl RegionCalls {
         {
             return Attempt::Silent;
         }
-        let mut request = Request::new(message.clone());
+        let mut request = Request::new(());
         request.set_timeout(time_left());
         request.extensions_mut().insert(Destination(peer.id, address.to_owned()));
         identify_call(self.gateway.shards(), peer, request.metadata_mut());
@@ -229,6 +228,14 @@ impl RegionCalls {
         }
         Attempt::Sent(response)
     }
+}
+
+fn erase(reply: impl Any + Send) -> AnyReply {
+    Box::new(reply)
+}
+
+fn downcast<R: 'static>(reply: AnyReply) -> R {
+    *reply.downcast().expect("only the sender of a message makes its reply")
 }
 
 /// Whether a status without a reason says that no handler has seen the call.

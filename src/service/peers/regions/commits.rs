@@ -26,12 +26,12 @@ use tombolo_edge::{
     hosts::Route,
     reason::Reason,
 };
-use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
-use tombolo_shard::{AppliedPart, Consistency, Shard};
+use tombolo_proto::internal::v1 as internal;
+use tombolo_shard::{AppliedPart, Shard};
 use tombolo_upkeep::Confirmer;
 use tonic::{Request, Status};
 
-use super::{RegionCalls, splits::same_shard};
+use super::{HolderClient, RegionCalls, splits::same_shard};
 
 /// How long the cleanup waits for other shards.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -149,9 +149,7 @@ impl RegionCalls {
             namespace: namespace.0,
             incarnation: origin.incarnation,
         };
-        let send = |channel, request: Request<internal::ReadFinishedRequest>| async move {
-            HolderServiceClient::new(channel).read_finished(request).await
-        };
+        let send = async |mut client: HolderClient, request| client.read_finished(request).await;
         let target = (origin.region, shard.id());
         let reply = self.call_region(target, &message, RetrySafety::ReadOnly, deadline, send);
         let reply = reply.await.ok()?;
@@ -189,16 +187,6 @@ fn prepared_in(shard: &Shard) -> BTreeSet<RequestId> {
     shard.store().parts().iter().map(|(_, it)| it.part.request.id).collect()
 }
 
-/// Waits until the leader has applied all that its shard has committed.
-pub async fn read_latest(
-    gateway: &Gateway,
-    shard: &Shard,
-    deadline: Instant,
-) -> Result<(), Status> {
-    let read = shard.prepare_read(NamespaceId::DEFAULT, &Consistency::Linearizable, deadline);
-    read.await.map(drop).map_err(|error| gateway.status(error))
-}
-
 /// Implements `HolderService.ReadFinished`.
 pub async fn serve(
     gateway: &Gateway,
@@ -209,7 +197,7 @@ pub async fn serve(
     let (shard, namespace) = (&same_shard(gateway, message.shard)?, NamespaceId(message.namespace));
     gateway.routing.require_leader(shard)?;
     shard.trust().require_trusted(deadline).await.map_err(|error| gateway.status(error))?;
-    read_latest(gateway, shard, deadline).await?;
+    gateway.read_latest(shard, NamespaceId::DEFAULT, deadline).await?;
     // In this order, so that a part which finishes meanwhile is in one of them.
     let (prepared, frontier) = (prepared_in(shard), shard.frontier(namespace));
     let origin = Actor { incarnation: message.incarnation, ..shard.actor() };
@@ -249,7 +237,7 @@ impl Question for FindParts {
     ) -> Result<Bytes, Status> {
         let gateway = &*regions.gateway;
         let wanted: Vec<(RequestKey, Option<Source>)> = decode(&self.wanted)?;
-        read_latest(gateway, shard, deadline).await?;
+        gateway.read_latest(shard, NamespaceId::DEFAULT, deadline).await?;
         let results = shard.request_results(wanted.iter().map(|(it, _)| it.id).collect()).await;
         let results = results.map_err(|error| gateway.status(error))?;
         let (mut found, mut sources) = (Vec::new(), BTreeSet::new());
@@ -301,7 +289,7 @@ impl Question for ConfirmParts {
         deadline: Instant,
     ) -> Result<(), Status> {
         let requests: Vec<(NamespaceId, RequestId)> = decode(&self.requests)?;
-        read_latest(gateway, shard, deadline).await?;
+        gateway.read_latest(shard, NamespaceId::DEFAULT, deadline).await?;
         let results = shard.request_results(requests.iter().map(|&(_, id)| id).collect()).await;
         let results = results.map_err(|error| gateway.status(error))?;
         let mut unconfirmed = Vec::new();

@@ -5,17 +5,17 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use tombolo_core::{Actor, MemberState, pending::OriginCut};
+use tombolo_core::{Actor, MemberState, NamespaceId, pending::OriginCut};
 use tombolo_edge::{
     ask::{decode, encode},
     gateway::{Gateway, RetrySafety},
     reason::Reason,
 };
-use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
+use tombolo_proto::internal::v1 as internal;
 use tombolo_shard::Shard;
 use tonic::{Request, Status};
 
-use super::{RegionCalls, commits::read_latest, splits::same_shard};
+use super::{HolderClient, RegionCalls, splits::same_shard};
 
 /// The longest time for which one call holds back commits.
 pub const HOLD_MAX: Duration = Duration::from_secs(4);
@@ -39,9 +39,7 @@ impl RegionCalls {
             incarnation: origin.incarnation,
             hold_ms,
         };
-        let send = |channel, request: Request<internal::ReadCutRequest>| async move {
-            HolderServiceClient::new(channel).read_cut(request).await
-        };
+        let send = async |mut client: HolderClient, request| client.read_cut(request).await;
         let is_passing = |status: &Status| {
             Reason::of(status) == Some(Reason::SplitPending)
                 && !shard.is_sealed()
@@ -86,7 +84,7 @@ pub async fn serve(
         return Err(Reason::NotHolder.status("this region is not active in that incarnation", &[]));
     }
     drain_parts(shard, message.hold_ms, deadline).await;
-    read_latest(gateway, shard, deadline).await?;
+    gateway.read_latest(shard, NamespaceId::DEFAULT, deadline).await?;
     // In this order. A part that appears later changes the count, and so does a commit that is decided here.
     let steps = shard.store().commit_marks().steps;
     let had_parts = !shard.store().parts().is_empty();

@@ -10,83 +10,47 @@ use tombolo_edge::{
     ask::{self, Question, ask_leaves},
     gateway::{Gateway, RetrySafety, halfway_to},
 };
-use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
+use tombolo_proto::internal::v1 as internal;
 use tombolo_shard::{Consistency, Shard};
-use tonic::{Request, Status};
+use tonic::Status;
 
-use super::RegionCalls;
+use super::{HolderClient, RegionCalls};
 use crate::nodes::start_check::ask_members;
 
 /// How long a region has to answer.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-pub async fn serve(
+/// This region's answer to a message. The message selects the part of the description.
+pub async fn answer(
     regions: &RegionCalls,
-    request: Request<internal::DescribeRequest>,
+    message: internal::DescribeRequest,
+    deadline: Instant,
 ) -> Result<internal::DescribeResponse, Status> {
-    let deadline = regions.gateway.call_options(&request).deadline;
-    let message = request.into_inner();
-    if message.is_probe {
-        return Ok(internal::DescribeResponse::default());
+    let mut response = internal::DescribeResponse::default();
+    if message.asks_membership {
+        response.membership = Some(membership(regions, deadline).await?);
+    } else if message.is_probe {
+        // It only tests the link.
+    } else if message.asks_encryption {
+        response.unencrypted = Some(regions.nodes.unencrypted(deadline).await?);
+    } else {
+        response = describe(regions, NamespaceId(message.namespace), deadline).await?;
     }
-    if message.asks_encryption {
-        let unencrypted = Some(regions.nodes.unencrypted(deadline).await?);
-        return Ok(internal::DescribeResponse { unencrypted, ..Default::default() });
-    }
-    describe(regions, NamespaceId(message.namespace), deadline).await
+    Ok(response)
 }
 
 /// The description of a region, which may be this one; `None` if it does not answer in time.
 pub async fn ask(
     regions: &RegionCalls,
     region: RegionId,
-    namespace: NamespaceId,
+    message: internal::DescribeRequest,
     deadline: Instant,
 ) -> Option<internal::DescribeResponse> {
     let deadline = halfway_to(deadline).min(Instant::now() + TIMEOUT);
     if region == regions.gateway.topology().region {
-        return describe(regions, namespace, deadline).await.ok();
+        return answer(regions, message, deadline).await.ok();
     }
-    let message = internal::DescribeRequest { namespace: namespace.0, ..Default::default() };
     call(regions, region, message, deadline).await
-}
-
-/// The nodes without encryption in a region, which may be this one; `None` if it does not answer in time.
-pub async fn ask_unencrypted(
-    regions: &RegionCalls,
-    region: RegionId,
-    deadline: Instant,
-) -> Option<internal::UnencryptedNodes> {
-    let deadline = halfway_to(deadline).min(Instant::now() + TIMEOUT);
-    if region == regions.gateway.topology().region {
-        return regions.nodes.unencrypted(deadline).await.ok();
-    }
-    let message = internal::DescribeRequest { asks_encryption: true, ..Default::default() };
-    call(regions, region, message, deadline).await?.unencrypted
-}
-
-/// The membership of a region, which may be this one; `None` if it does not answer in time.
-pub async fn ask_membership(
-    regions: &RegionCalls,
-    region: RegionId,
-    deadline: Instant,
-) -> Option<internal::DescribedMembership> {
-    let deadline = halfway_to(deadline).min(Instant::now() + TIMEOUT);
-    if region == regions.gateway.topology().region {
-        return membership(regions, deadline).await.ok();
-    }
-    let message = internal::DescribeRequest { asks_membership: true, ..Default::default() };
-    call(regions, region, message, deadline).await?.membership
-}
-
-/// The other side of [`ask_membership`].
-pub async fn serve_membership(
-    regions: &RegionCalls,
-    request: Request<internal::DescribeRequest>,
-) -> Result<internal::DescribeResponse, Status> {
-    let deadline = regions.gateway.call_options(&request).deadline;
-    let membership = Some(membership(regions, deadline).await?);
-    Ok(internal::DescribeResponse { membership, ..Default::default() })
 }
 
 async fn membership(
@@ -118,9 +82,7 @@ async fn call(
     deadline: Instant,
 ) -> Option<internal::DescribeResponse> {
     let target = (region, regions.gateway.topology().catalog_shard());
-    let send = |channel, request: Request<internal::DescribeRequest>| async move {
-        HolderServiceClient::new(channel).describe(request).await
-    };
+    let send = async |mut client: HolderClient, request| client.describe(request).await;
     regions.call_region(target, &message, RetrySafety::ReadOnly, deadline, send).await.ok()
 }
 

@@ -18,15 +18,12 @@ use tombolo_edge::{
     gateway::{Gateway, RetrySafety, halfway_to},
     reason::Reason,
 };
-use tombolo_proto::internal::v1::{
-    RaiseFencingCounterRequest, RaiseFencingCounterResponse,
-    holder_service_client::HolderServiceClient,
-};
+use tombolo_proto::internal::v1::{RaiseFencingCounterRequest, RaiseFencingCounterResponse};
 use tombolo_shard::{Consistency, Shard};
 use tonic::{Request, Status};
 
 use super::{
-    RegionCalls,
+    HolderClient, RegionCalls,
     splits::{require_unsealed, same_shard},
 };
 
@@ -74,9 +71,8 @@ async fn raise_others(
 ) -> Option<BTreeMap<RegionId, u64>> {
     let message = &RaiseFencingCounterRequest { shard: shard.id().0.into(), minimum };
     let ask = |region: RegionId| async move {
-        let send = |channel, request: Request<RaiseFencingCounterRequest>| async move {
-            HolderServiceClient::new(channel).raise_fencing_counter(request).await
-        };
+        let send =
+            async |mut client: HolderClient, request| client.raise_fencing_counter(request).await;
         let (target, safety) = ((region, shard.id()), RetrySafety::Idempotent);
         let reply = regions.call_region(target, message, safety, deadline, send).await.ok()?;
         Some((region, reply.counter))

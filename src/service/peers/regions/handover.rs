@@ -13,12 +13,12 @@ use tombolo_edge::{
     hosts::Route,
     reason::Reason,
 };
-use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
+use tombolo_proto::internal::v1 as internal;
 use tombolo_shard::{Shard, ShardError};
 use tombolo_tasks::blocking;
 use tonic::{Code, Request, Status};
 
-use super::RegionCalls;
+use super::{HolderClient, RegionCalls};
 
 /// The longest time for which one call pauses writes.
 pub const PAUSE_MAX: Duration = Duration::from_secs(4);
@@ -37,9 +37,8 @@ impl RegionCalls {
         let message = internal::HandOverRequest {
             pause_ms: pause.as_millis().try_into().unwrap_or(u64::MAX),
         };
-        let send = |channel, request: Request<internal::HandOverRequest>| async move {
-            let reply = HolderServiceClient::new(channel).hand_over(request).await;
-            reply.map_err(|status| match status.code() {
+        let send = async |mut client: HolderClient, request| {
+            client.hand_over(request).await.map_err(|status| match status.code() {
                 Code::Unimplemented => {
                     Reason::UpgradeNeeded.status("it runs an earlier release", &[])
                 }

@@ -15,16 +15,12 @@ use tombolo_edge::{
     gateway::{Gateway, RetrySafety},
     reason::Reason,
 };
-use tombolo_proto::{
-    internal::v1::{self as internal, holder_service_client::HolderServiceClient},
-    v1 as pb,
-};
+use tombolo_proto::{internal::v1 as internal, v1 as pb};
 use tombolo_shard::Shard;
 use tonic::{Request, Status};
 
 use super::{
-    RegionCalls,
-    commits::read_latest,
+    HolderClient, RegionCalls,
     splits::{require_unsealed, same_shard},
 };
 
@@ -85,9 +81,7 @@ impl RegionCalls {
         message: &internal::ReadMarkRequest,
         deadline: Instant,
     ) -> Result<internal::ReadMarkResponse, Status> {
-        let send = |channel, request: Request<internal::ReadMarkRequest>| async move {
-            HolderServiceClient::new(channel).read_mark(request).await
-        };
+        let send = async |mut client: HolderClient, request| client.read_mark(request).await;
         let deadline = deadline.min(Instant::now() + TIMEOUT);
         self.call_region((region, shard.id()), message, RetrySafety::ReadOnly, deadline, send).await
     }
@@ -102,9 +96,10 @@ async fn mark(
     deadline: Instant,
 ) -> Result<pb::OriginMark, Status> {
     let (now, actor) = (shard.clock().now(), shard.actor());
-    match catalog_only {
-        true => gateway.refresh_catalog(deadline).await?,
-        false => read_latest(gateway, shard, deadline).await?,
+    if catalog_only {
+        gateway.refresh_catalog(deadline).await?;
+    } else {
+        gateway.read_latest(shard, NamespaceId::DEFAULT, deadline).await?;
     }
     // In this order, so that a part which finishes meanwhile is in one of them.
     let (parts, applied) = (shard.store().parts(), shard.store().frontiers());
@@ -154,14 +149,8 @@ pub async fn serve(
     {
         return Err(Reason::NotHolder.status("this region is not active in that incarnation", &[]));
     }
-    let mark = mark(
-        gateway,
-        shard,
-        reader,
-        (message.namespace.map(NamespaceId), message.catalog_only),
-        deadline,
-    )
-    .await?;
+    let only = message.namespace.map(NamespaceId);
+    let mark = mark(gateway, shard, reader, (only, message.catalog_only), deadline).await?;
     // The children have later writes of users, which a caller that has not split would not wait for.
     if !message.catalog_only {
         require_unsealed(gateway, shard)?;

@@ -12,19 +12,16 @@ use tombolo_edge::{
     failure::failure_of,
     gateway::{Gateway, RetrySafety},
 };
-use tombolo_proto::internal::v1::{
-    self as internal, holder_service_client::HolderServiceClient,
-    node_service_client::NodeServiceClient,
-};
+use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_shard::{
-    Consistency, Shard,
+    Shard,
     lease::{Confirmation, Inquiry},
 };
 use tombolo_tasks::Worker;
 use tonic::{Request, Status, transport::Channel};
 
 use super::{
-    RegionCalls,
+    HolderClient, RegionCalls,
     splits::{require_unsealed, same_shard},
 };
 
@@ -45,9 +42,7 @@ pub async fn serve(
     let shard = &same_shard(gateway, request.shard)?;
     gateway.routing.require_leader(shard)?;
     // A leader that was replaced could confirm an epoch that has ended.
-    let (latest, deadline) = (Consistency::Linearizable, Instant::now() + CALL_TIMEOUT);
-    let ready = shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await;
-    ready.map_err(|error| gateway.status(error))?;
+    gateway.read_latest(shard, NamespaceId::CATALOG, Instant::now() + CALL_TIMEOUT).await?;
     require_unsealed(gateway, shard)?;
     let confirm = |asked: &internal::NamespaceEpoch| {
         let (namespace, epoch) = (NamespaceId(asked.namespace), Epoch::from_bits(asked.epoch));
@@ -113,12 +108,10 @@ async fn ask(regions: &RegionCalls, shard: &Shard, inquiry: Inquiry) -> RegionId
     };
     let namespaces = inquiry.epochs.iter().map(encode).collect();
     let message = internal::ConfirmRequest { shard: shard.id().0.into(), namespaces };
-    let send =
-        |channel, request| async move { HolderServiceClient::new(channel).confirm(request).await };
+    let send = async |mut client: HolderClient, request| client.confirm(request).await;
     let (region, deadline) = (inquiry.region, Instant::now() + CALL_TIMEOUT);
-    let reply: Result<internal::ConfirmResponse, Status> = regions
-        .call_region((region, shard.id()), &message, RetrySafety::ReadOnly, deadline, send)
-        .await;
+    let target = (region, shard.id());
+    let reply = regions.call_region(target, &message, RetrySafety::ReadOnly, deadline, send).await;
     let reply = reply.unwrap_or_else(|status| {
         tombolo_log::debug!(shard = %shard.id(), %region, %status, "no confirmation");
         internal::ConfirmResponse::default()
@@ -157,10 +150,8 @@ async fn report_silence(gateway: &Gateway, id: NamespaceId, epoch: Epoch) -> Res
     let remote = |mut client: NodeServiceClient<Channel>, identity| async move {
         client.replace_home(request(identity)).await
     };
-    gateway
-        .routing
-        .tell_catalog_leader(COMMIT_TIMEOUT, replace_home(gateway, &request(None)), remote)
-        .await
+    let own = request(None);
+    gateway.routing.tell_catalog_leader(COMMIT_TIMEOUT, replace_home(gateway, &own), remote).await
 }
 
 pub(crate) async fn replace_home(
@@ -170,9 +161,6 @@ pub(crate) async fn replace_home(
     let (shards, deadline) = (gateway.shards(), Instant::now() + COMMIT_TIMEOUT);
     gateway.routing.require_leader(shards.catalog_shard())?;
     let (namespace, epoch) = (NamespaceId(request.namespace), Epoch::from_bits(request.epoch));
-    gateway
-        .catalog()
-        .replace_silent_home(namespace, epoch, deadline)
-        .await
-        .map_err(|it| gateway.status(it))
+    let replaced = gateway.catalog().replace_silent_home(namespace, epoch, deadline).await;
+    replaced.map_err(|error| gateway.status(error))
 }

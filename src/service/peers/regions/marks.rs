@@ -21,12 +21,12 @@ use tombolo_edge::{
     gateway::{Gateway, RetrySafety},
     reason::Reason,
 };
-use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
+use tombolo_proto::internal::v1 as internal;
 use tombolo_shard::Shard;
 use tombolo_tasks::blocking;
-use tonic::{Request, Status};
+use tonic::Status;
 
-use super::{RegionCalls, splits::same_shard};
+use super::{HolderClient, RegionCalls, splits::same_shard};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The entries that are read for one response.
@@ -151,9 +151,7 @@ async fn ask(
     peer: RegionId,
     message: &internal::ListMarksRequest,
 ) -> Result<internal::ListMarksResponse, Status> {
-    let send = |channel, request: Request<internal::ListMarksRequest>| async move {
-        HolderServiceClient::new(channel).list_marks(request).await
-    };
+    let send = async |mut client: HolderClient, request| client.list_marks(request).await;
     let deadline = Instant::now() + TIMEOUT;
     regions.call_region((peer, shard.id()), message, RetrySafety::ReadOnly, deadline, send).await
 }

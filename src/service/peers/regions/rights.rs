@@ -30,13 +30,13 @@ use tombolo_edge::{
     reason::Reason,
     status::key_error_status,
 };
-use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
+use tombolo_proto::internal::v1 as internal;
 use tombolo_shard::{Shard, ShardError, WriteOutcome, WriteReply};
 use tonic::{Request, Status};
 
 use self::waiting::Waiter;
 pub(super) use self::waiting::Waiting;
-use super::{RegionCalls, splits::same_shard};
+use super::{HolderClient, RegionCalls, splits::same_shard};
 
 /// How long a write waits for rights. Clients take a longer silence for a failure of the node. A gift
 /// that arrives later serves the repeated request.
@@ -265,9 +265,7 @@ impl Search<'_> {
         if !shard.policy(namespace).is_some_and(|recorded| recorded.may_send_to(region)) {
             return Some(false);
         }
-        let send = |channel, request| async move {
-            HolderServiceClient::new(channel).request_rights(request).await
-        };
+        let send = async |mut client: HolderClient, request| client.request_rights(request).await;
         let (to, safety) = ((region, shard.id()), RetrySafety::Idempotent);
         match self.regions.call_region(to, request, safety, self.until, send).await {
             Ok(response) => Some(response.given),

@@ -19,14 +19,11 @@ use tombolo_edge::{
     gateway::{CallOptions, Gateway, RetrySafety, halfway_to},
     reason::Reason,
 };
-use tombolo_proto::{
-    internal::v1::{self as internal, holder_service_client::HolderServiceClient},
-    v1 as pb,
-};
+use tombolo_proto::{internal::v1 as internal, v1 as pb};
 use tombolo_shard::{Shard, end_of_prefix};
 use tonic::{Request, Status};
 
-use super::RegionCalls;
+use super::{HolderClient, RegionCalls};
 
 /// How long another holder has to answer.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,9 +77,7 @@ async fn ask(
     deadline: Instant,
 ) -> Option<pb::SealingKey> {
     let topology = regions.gateway.topology();
-    let send = |channel, request: Request<internal::GetSealingKeyRequest>| async move {
-        HolderServiceClient::new(channel).get_sealing_key(request).await
-    };
+    let send = async |mut client: HolderClient, request| client.get_sealing_key(request).await;
     let target = (region, topology.shard_of(NEXT_ID_KEY));
     let reply =
         regions.call_region(target, message, RetrySafety::ReadOnly, deadline, send).await.ok()?;

@@ -35,7 +35,7 @@ use super::Scan;
 use crate::kv::KvApi;
 
 /// What a query adds to its scan.
-pub(super) struct Query {
+pub(in crate::kv) struct Query {
     name: String,
     selection: Selection,
     pub(super) part: Part,
@@ -59,30 +59,19 @@ impl KvApi {
         let query = Query::new(&definition, &message).map_err(|problem| {
             Reason::RequestInvalid.status(format!("index `{}`: {problem}", message.index), &[])
         })?;
-        let pb::QueryRequest {
-            namespace,
-            limit,
-            page_token,
-            consistency,
-            reverse,
-            keys_only,
-            session_token,
-            ..
-        } = message;
-        // The scan waits for these keys, and needs the grant for them.
-        let prefix = query.selection.key_prefix.clone();
         let scan = pb::ScanRequest {
-            namespace,
-            prefix,
-            limit,
-            page_token,
-            consistency,
-            reverse,
-            keys_only,
-            session_token,
+            namespace: message.namespace,
+            // The scan waits for these keys, and needs the grant for them.
+            prefix: query.selection.key_prefix.clone(),
+            limit: message.limit,
+            page_token: message.page_token,
+            consistency: message.consistency,
+            reverse: message.reverse,
+            keys_only: message.keys_only,
+            session_token: message.session_token,
             ..Default::default()
         };
-        self.open(scan, Some(Box::new(query)), call).await
+        self.open_scan(scan, Some(Box::new(query)), call).await
     }
 }
 
@@ -93,16 +82,8 @@ async fn find(
     call: &CallOptions,
 ) -> Result<Definition, Status> {
     let listed = || {
-        gateway
-            .topology()
-            .policies
-            .of(namespace.id)?
-            .policy
-            .version
-            .settings
-            .indexes
-            .get(name)
-            .cloned()
+        let listed = gateway.topology().policies.of(namespace.id)?;
+        listed.policy.version.settings.indexes.get(name).cloned()
     };
     if listed().is_none() {
         gateway.refresh_catalog(call.deadline).await?;
@@ -258,12 +239,8 @@ impl Scan {
             records.iter().for_each(|(position, record)| nodes.add(&position[key_start..], record));
             scope.encode_document(key, &nodes.at_time(scope.now), &frontier, false)
         } else {
-            scope.encode_key_result(
-                &self.namespace,
-                key,
-                records.first().map(|(_, record)| record),
-                false,
-            )
+            let record = records.first().map(|(_, record)| record);
+            scope.encode_key_result(&self.namespace, key, record, false)
         };
         let values = result.versions.iter().filter_map(|version| {
             match version.value.as_ref()?.kind.as_ref()? {

@@ -45,7 +45,7 @@ impl KvApi {
         message: pb::ScanRequest,
         call: &CallOptions,
     ) -> Result<pb::ScanResponse, Status> {
-        let mut responses = std::pin::pin!(self.open_scan(message, call).await?);
+        let mut responses = std::pin::pin!(self.open_scan(message, None, call).await?);
         let first = timeout_at(call.deadline, responses.next()).await.ok().flatten();
         first.unwrap_or_else(|| {
             Err(Reason::Deadline.status("the scan has found no key in time", &[]))
@@ -53,14 +53,6 @@ impl KvApi {
     }
 
     pub(in crate::kv) async fn open_scan(
-        &self,
-        message: pb::ScanRequest,
-        call: &CallOptions,
-    ) -> Result<impl Stream<Item = Result<pb::ScanResponse, Status>> + Send + use<>, Status> {
-        self.open(message, None, call).await
-    }
-
-    pub(super) async fn open(
         &self,
         message: pb::ScanRequest,
         query: Option<Box<Query>>,
@@ -116,16 +108,7 @@ impl KvApi {
                 Err(_) => {}
             }
         };
-        let (gateway, metrics) = (Arc::clone(gateway), Arc::clone(self.admission.metrics()));
-        let scan = Scan::new(
-            gateway,
-            metrics,
-            namespace,
-            (question.scan, query),
-            session,
-            memory,
-            snapshots,
-        )?;
+        let scan = Scan::new(self, namespace, (question.scan, query), session, memory, snapshots)?;
         Ok(scan.start(permits))
     }
 

@@ -16,7 +16,7 @@ use tombolo_edge::{
     ask::{Question, decode, encode},
     hosts::Route,
 };
-use tombolo_peers::regions::{commits::read_latest, home::ReadKeys};
+use tombolo_peers::regions::home::ReadKeys;
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Consistency, Shard, ShardError, Turn};
 use tonic::Status;
@@ -299,7 +299,7 @@ impl Question for ListParts {
         shard: &Shard,
         deadline: Instant,
     ) -> Result<Bytes, Status> {
-        read_latest(values.gateway(), shard, deadline).await?;
+        values.gateway().read_latest(shard, NamespaceId::DEFAULT, deadline).await?;
         Ok(encode(&Vec::from_iter(shard.store().parts().iter().map(|(attempt, _)| attempt))))
     }
 }

@@ -18,7 +18,7 @@ use tombolo_core::{
     typed::{Action, Mutation, MutationError},
 };
 use tombolo_edge::reason::Reason;
-use tombolo_shard::{Consistency, Shard, WriteOutcome, WriteReply};
+use tombolo_shard::{Shard, WriteOutcome, WriteReply};
 use tonic::Status;
 
 use super::{read_nodes, refusal_status};
@@ -117,8 +117,7 @@ async fn checked(
         return Ok(checked);
     }
     // This replica may lack the document's last write.
-    let read = shard.prepare_read(write.namespace, &Consistency::Linearizable, deadline);
-    read.await.map_err(|error| values.gateway.status(error))?;
+    values.gateway.read_latest(shard, write.namespace, deadline).await?;
     let keys = Vec::from_iter(write.written_keys().cloned());
     let finished =
         shard.commits().wait_for_writers((write.namespace, write.rule), &keys, deadline).await;

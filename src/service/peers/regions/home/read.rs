@@ -18,12 +18,12 @@ use tombolo_edge::{
     gateway::{Gateway, RetrySafety, halfway_to},
     reason::Reason,
 };
-use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
+use tombolo_proto::internal::v1 as internal;
 use tombolo_shard::{Consistency, Shard, ShardError, end_of_prefix};
 use tonic::{Request, Status, metadata::MetadataMap};
 
 use super::{Accepted, Attempts, decode_frontier, encode_call, is_temporary};
-use crate::regions::{RegionCalls, splits::require_unsealed};
+use crate::regions::{HolderClient, RegionCalls, splits::require_unsealed};
 
 /// Metadata of `ReadIndex`: a namespace for which the leader must check that the region is not isolated.
 const CONFIRM: &str = "x-tombolo-confirm-namespace";
@@ -134,9 +134,7 @@ impl RegionCalls {
                 .status(shard.policies().refused(namespace, Refusal::NotHome(home))));
         }
         let request = internal::ReadFrontierRequest { call: Some(encode_call(shard, recorded)) };
-        let send = |channel, request| async move {
-            HolderServiceClient::new(channel).read_frontier(request).await
-        };
+        let send = async |mut client: HolderClient, request| client.read_frontier(request).await;
         let safety = RetrySafety::ReadOnly;
         let response = self.call_region((home, shard.id()), &request, safety, deadline, send).await;
         let frontier = match response {

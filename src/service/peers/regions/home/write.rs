@@ -20,21 +20,18 @@ use tombolo_edge::{
     status::with_token,
 };
 use tombolo_proto::{
-    internal::v1::{
-        self as internal, forward_write_response::Outcome,
-        holder_service_client::HolderServiceClient,
-    },
+    internal::v1::{self as internal, forward_write_response::Outcome},
     v1 as pb,
 };
 use tombolo_shard::{Consistency, Revision, Shard, ShardError};
 use tombolo_trace::Stage;
-use tonic::{Request, Response, Status, transport::Channel};
+use tonic::{Request, Response, Status};
 
 use super::{
     Attempts, decode_frontier, encode_call, is_temporary,
     uploads::{UPLOAD_BYTES_MIN, Upload},
 };
-use crate::regions::RegionCalls;
+use crate::regions::{HolderClient, RegionCalls};
 
 /// The response to a write that a region can forward.
 pub trait WriteResponse {
@@ -182,7 +179,7 @@ impl RegionCalls {
         if let Some(destination) = upload.and_then(|upload| upload.take_over(&request)) {
             self.try_first(shard.id(), destination);
         }
-        let send = |channel, request| forward_write(channel, request, upload);
+        let send = |client, request| forward_write(client, request, upload);
         let response = self.call_region((home, shard.id()), &request, safety, deadline, send).await;
         let response = match response {
             Ok(response) => response,
@@ -232,12 +229,11 @@ impl RegionCalls {
 }
 
 async fn forward_write(
-    channel: Channel,
+    client: HolderClient,
     request: Request<internal::ForwardWriteRequest>,
     upload: Option<&Upload<'_>>,
 ) -> Result<Response<internal::ForwardWriteResponse>, Status> {
-    let mut client =
-        HolderServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
     let send = |request| async move { client.forward_write(request).await };
     match upload {
         Some(upload) => upload.send(request, send).await,
