@@ -193,12 +193,7 @@ pub async fn serve(
     stop: CancellationToken,
     stopped: CancellationToken,
 ) {
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            () = stop.cancelled() => return,
-            accepted = listener.accept() => accepted,
-        };
+    while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         match accepted {
             Ok((stream, _)) => {
                 let connection = handle_connection(stream, Arc::clone(&handler), stop.clone());

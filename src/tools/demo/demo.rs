@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use futures::future::try_join_all;
-use tombolo_client::{Client, ClientConfig};
+use tombolo_client::Client;
 
 use crate::control::{Handler, NodeStatus, Reply, Request, Status};
 use crate::latency::{Latencies, LatencyError, MAX_ROUND_TRIP};
@@ -81,13 +81,7 @@ impl Demo {
         let layout = Layout::load_or_create(&config.data_dir, &config.layout)?;
         config.latencies.check(&layout.shape.regions)?;
         let network = Network::new(&layout.shape.regions, &config.latencies);
-        let mut proxies = Proxies::new();
-        for from in &layout.shape.regions {
-            for node in layout.nodes.iter().filter(|node| node.region != *from) {
-                let address = network.open(from, &node.region, node.link).await?;
-                proxies.entry((from.clone(), node.region.clone())).or_default().push(address);
-            }
-        }
+        let proxies = open_proxies(&network, &layout, &layout.shape.regions).await?;
         layout.write_configs(&proxies)?;
         let fleet = Fleet::new(process_specs(&layout, &config.program))?;
         let program = config.program;
@@ -192,10 +186,7 @@ impl Demo {
 
     /// A client of a region, whose calls have the time limit `deadline`.
     pub(crate) async fn connect(&self, region: &str, deadline: Duration) -> anyhow::Result<Client> {
-        let endpoints = self.layout().nodes_of(region).map(|it| it.client.to_string()).collect();
-        let security = self.layout().security(region);
-        let config = ClientConfig { endpoints, security, deadline, ..ClientConfig::default() };
-        let client = Client::connect(config).await;
+        let client = Client::connect(self.layout.client_config(region, deadline)).await;
         client.with_context(|| format!("connecting to the nodes of {region}"))
     }
 
@@ -256,6 +247,22 @@ impl Demo {
         };
         Ok(Reply::Done { message })
     }
+}
+
+/// Opens a proxy from each of the regions `origins` to every node of the layout's other regions.
+pub(crate) async fn open_proxies(
+    network: &Network,
+    layout: &Layout,
+    origins: &[String],
+) -> std::io::Result<Proxies> {
+    let mut proxies = Proxies::new();
+    for from in origins {
+        for node in layout.nodes.iter().filter(|node| node.region != *from) {
+            let address = network.open(from, &node.region, node.link).await?;
+            proxies.entry((from.clone(), node.region.clone())).or_default().push(address);
+        }
+    }
+    Ok(proxies)
 }
 
 /// A command for a local cluster. It ends when it is dropped.

@@ -35,7 +35,7 @@ use tombolo_client::{
     proto::{self, Shard},
 };
 
-use crate::tour::load::Load;
+use crate::tour::{load::Load, observe::find_missing};
 
 /// Time limit of everything that a drill waits for.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -330,12 +330,8 @@ impl Rehearsal<'_> {
         are_expected: impl Fn(&[proto::Node]) -> bool,
     ) -> anyhow::Result<()> {
         let client = self.connect(&["a"]).await?;
-        let deadline = Instant::now() + TIMEOUT;
-        while !are_expected(&client.admin().list_nodes().await?) {
-            ensure!(Instant::now() < deadline, problem);
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
+        let is_done = async || Ok(are_expected(&client.admin().list_nodes().await?));
+        wait_until(TIMEOUT, problem, is_done).await
     }
 
     /// Waits until all three nodes of the region vote in every shard, and no others.
@@ -379,6 +375,20 @@ async fn verify(keys: &Keyspace, load: Load) -> anyhow::Result<String> {
     ))
 }
 
+/// Polls until a condition holds. After `timeout`, fails with `problem`.
+async fn wait_until(
+    timeout: Duration,
+    problem: &'static str,
+    is_done: impl AsyncFn() -> anyhow::Result<bool>,
+) -> anyhow::Result<()> {
+    let deadline = Instant::now() + timeout;
+    while !is_done().await? {
+        ensure!(Instant::now() < deadline, problem);
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
 async fn wait_for_writes(keys: &Keyspace) -> anyhow::Result<()> {
     let deadline = Instant::now() + TIMEOUT / 3;
     while let Err(error) = keys.put("drill", "1").await {
@@ -392,25 +402,22 @@ async fn wait_for_writes(keys: &Keyspace) -> anyhow::Result<()> {
 
 /// Checks that every write can be read.
 async fn check(keys: &Keyspace, writes: &BTreeMap<String, String>) -> anyhow::Result<()> {
-    let lost = missing(keys, writes).await?.len();
+    let lost = count_missing(keys, writes).await?;
     ensure!(lost == 0, "{lost} of {} acknowledged writes are lost", writes.len());
     Ok(())
 }
 
-/// Returns the keys of the writes that cannot be read.
-async fn missing(
+/// Counts the writes that cannot be read.
+async fn count_missing(
     keys: &Keyspace,
     writes: &BTreeMap<String, String>,
-) -> anyhow::Result<BTreeSet<String>> {
+) -> anyhow::Result<usize> {
     let writes: Vec<_> = writes.iter().collect();
-    let mut missing = BTreeSet::new();
-    for chunk in writes.chunks(100) {
-        let found = keys.batch_get(chunk.iter().map(|(key, _)| key.as_str())).await?;
-        let read = found.iter().map(|it| it.versions.first().map(|version| &version.value[..]));
-        let lost = read.zip(chunk).filter(|(read, (_, value))| *read != Some(value.as_bytes()));
-        missing.extend(lost.map(|(_, (key, _))| (*key).clone()));
+    let mut count = 0;
+    for batch in writes.chunks(100) {
+        count += find_missing(keys, batch).await?.len();
     }
-    Ok(missing)
+    Ok(count)
 }
 
 #[cfg(test)]

@@ -2,13 +2,9 @@
 //!
 //! Not here: adding it to the cluster (`ctl region add`).
 
-use std::path::PathBuf;
-
-use tombolo_client::ChannelSecurity;
-
-use crate::demo::{Demo, DemoError, READY_TIMEOUT, STOP_GRACE, process_specs};
+use crate::demo::{Demo, DemoError, READY_TIMEOUT, STOP_GRACE, open_proxies, process_specs};
 use crate::latency::Latencies;
-use crate::layout::{Layout, LayoutError, NodePlan, Proxies, RegionEntry, Shape};
+use crate::layout::{Layout, NodePlan, RegionEntry, Shape};
 use crate::network::Network;
 use crate::processes::Fleet;
 use crate::readiness::wait_ready;
@@ -17,7 +13,6 @@ use crate::readiness::wait_ready;
 #[derive(Debug)]
 pub struct ExtraRegion {
     layout: Layout,
-    number: u16,
     links: Vec<String>,
     network: Network,
     fleet: Fleet,
@@ -51,18 +46,11 @@ impl ExtraRegion {
         if let Some(certificates) = &layout.certificates {
             certificates.add(&layout.nodes)?;
         }
-        if let Some((node, port)) = layout.used_port() {
-            return Err(LayoutError::PortInUse { port, node }.into());
-        }
+        layout.check_ports()?;
         let mut regions = base.shape.regions.clone();
         regions.push(region.to_owned());
         let network = Network::new(&regions, &Latencies::default());
-        let mut proxies = Proxies::new();
-        for node in &base.nodes {
-            let address = network.open(region, &node.region, node.link).await?;
-            let pair = (region.to_owned(), node.region.clone());
-            proxies.entry(pair).or_default().push(address);
-        }
+        let proxies = open_proxies(&network, base, &layout.shape.regions).await?;
         let mut links = Vec::new();
         for node in &layout.nodes {
             let from = base.shape.regions.first().map_or(region, String::as_str);
@@ -71,20 +59,17 @@ impl ExtraRegion {
         let mut entries = base.region_entries(region, &proxies);
         let link = layout.nodes.iter().map(|node| node.link).collect();
         entries.push(RegionEntry { name: region.to_owned(), number, link });
-        let home = base.shape.regions.first().map_or("", String::as_str);
         for node in &layout.nodes {
-            layout.write_config(node, entries.clone(), home, true)?;
+            layout.write_config(node, entries.clone(), true)?;
         }
         let fleet = Fleet::new(process_specs(&layout, demo.program()))?;
-        let extra_region = Self { layout, number, links, network, fleet };
-        extra_region.fleet.start_all().await?;
-        extra_region.wait_ready().await?;
-        Ok(extra_region)
+        fleet.start_all().await?;
+        wait_ready(&fleet, &layout, &Vec::from_iter(&layout.nodes), READY_TIMEOUT).await?;
+        Ok(Self { layout, links, network, fleet })
     }
 
-    #[must_use]
-    pub fn number(&self) -> u16 {
-        self.number
+    pub(crate) fn layout(&self) -> &Layout {
+        &self.layout
     }
 
     /// The link addresses through which the regions of the demo reach its nodes.
@@ -96,17 +81,6 @@ impl ExtraRegion {
     #[must_use]
     pub fn nodes(&self) -> &[NodePlan] {
         &self.layout.nodes
-    }
-
-    /// How clients connect to its nodes.
-    #[must_use]
-    pub fn security(&self) -> ChannelSecurity {
-        self.layout
-            .shape
-            .regions
-            .first()
-            .map(|region| self.layout.security(region))
-            .unwrap_or_default()
     }
 
     /// Client addresses of its nodes.
@@ -124,20 +98,6 @@ impl ExtraRegion {
     #[must_use]
     pub fn fleet(&self) -> &Fleet {
         &self.fleet
-    }
-
-    /// The data directories of its nodes.
-    pub fn directories(&self) -> impl Iterator<Item = PathBuf> + '_ {
-        self.layout.nodes.iter().map(|node| node.directory.clone())
-    }
-
-    /// Waits until all nodes are ready.
-    ///
-    /// # Errors
-    /// [`DemoError::NotReady`].
-    pub async fn wait_ready(&self) -> Result<(), DemoError> {
-        let nodes: Vec<&NodePlan> = self.layout.nodes.iter().collect();
-        Ok(wait_ready(&self.fleet, &self.layout, &nodes, READY_TIMEOUT).await?)
     }
 
     /// Stops all processes, then the network.

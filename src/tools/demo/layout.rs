@@ -16,9 +16,10 @@ use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tombolo_client::{ChannelSecurity, TlsError};
+use tombolo_client::{ChannelSecurity, ClientConfig, TlsError};
 use tombolo_core::{NodeId, roster::Roster};
 
 use crate::certificates::{ADMIN, CONTEXTS_FILE, Certificates, TlsSection};
@@ -229,9 +230,7 @@ impl Layout {
         layout.tuning = options.tuning;
         layout.founders = options.founders;
         layout.settings.clone_from(&options.settings);
-        if let Some((node, port)) = layout.used_port() {
-            return Err(LayoutError::PortInUse { port, node });
-        }
+        layout.check_ports()?;
         let key_file = data_dir.join(KEY_FILE);
         create_key(&key_file)
             .map_err(|source| LayoutError::File { path: key_file.clone(), source })?;
@@ -337,13 +336,19 @@ impl Layout {
         certificates.map_or_else(ChannelSecurity::default, |it| it.to_region(region))
     }
 
+    /// The configuration of a client of a region.
+    pub(crate) fn client_config(&self, region: &str, deadline: Duration) -> ClientConfig {
+        let endpoints = self.nodes_of(region).map(|node| node.client.to_string()).collect();
+        let security = self.security(region);
+        ClientConfig { endpoints, security, deadline, ..ClientConfig::default() }
+    }
+
     /// Returns the configuration of a node, as TOML.
     ///
     /// # Errors
     /// None for a valid layout.
     pub fn config(&self, node: &NodePlan, proxies: &Proxies) -> Result<String, toml::ser::Error> {
-        let home = self.shape.regions.first().map_or("", String::as_str);
-        self.config_with(node, self.region_entries(&node.region, proxies), home, false)
+        self.config_with(node, self.region_entries(&node.region, proxies), false)
     }
 
     /// Returns all regions, with the addresses at which the region `from` reaches them.
@@ -364,12 +369,12 @@ impl Layout {
         &self,
         node: &NodePlan,
         regions: Vec<RegionEntry>,
-        home: &str,
         join: bool,
     ) -> Result<String, toml::ser::Error> {
         let entry = |peer: &NodePlan| NodeEntry { id: peer.node_id, addresses: peer.addresses() };
         let peers = || self.nodes_of(&node.region);
         let is_listed = |peer: &&NodePlan| self.is_founder(peer) || peer.node_id == node.node_id;
+        let home = regions.first().map(|region| region.name.clone()).unwrap_or_default();
         let has_access_control = self.certificates.is_some() && self.cluster_key_file.is_some();
         let config = toml::to_string(&NodeConfig {
             cluster_id: &self.shape.cluster_id,
@@ -416,9 +421,8 @@ impl Layout {
     /// # Errors
     /// [`LayoutError::File`].
     pub fn write_configs(&self, proxies: &Proxies) -> Result<(), LayoutError> {
-        let home = self.shape.regions.first().map_or("", String::as_str);
         for node in &self.nodes {
-            self.write_config(node, self.region_entries(&node.region, proxies), home, false)?;
+            self.write_config(node, self.region_entries(&node.region, proxies), false)?;
         }
         Ok(())
     }
@@ -428,11 +432,10 @@ impl Layout {
         &self,
         node: &NodePlan,
         regions: Vec<RegionEntry>,
-        home: &str,
         join: bool,
     ) -> Result<(), LayoutError> {
         let path = node.config_path();
-        let config = self.config_with(node, regions, home, join).map_err(io::Error::other);
+        let config = self.config_with(node, regions, join).map_err(io::Error::other);
         let written = config.and_then(|config| {
             std::fs::create_dir_all(&node.directory)?;
             if self.shape.encrypts_files {
@@ -443,19 +446,18 @@ impl Layout {
         written.map_err(|source| LayoutError::File { path, source })
     }
 
-    /// Returns the first port that is in use, with the node that needs it.
-    pub(crate) fn used_port(&self) -> Option<(String, u16)> {
+    /// Fails with the first port that is in use.
+    pub(crate) fn check_ports(&self) -> Result<(), LayoutError> {
         // Kept open, to detect a port that is assigned twice.
         let mut listeners = Vec::new();
         for node in &self.nodes {
             for address in [node.client, node.raft, node.link, node.http] {
-                match TcpListener::bind(address) {
-                    Ok(listener) => listeners.push(listener),
-                    Err(_) => return Some((node.name.clone(), address.port())),
-                }
+                let in_use =
+                    |_| LayoutError::PortInUse { port: address.port(), node: node.name.clone() };
+                listeners.push(TcpListener::bind(address).map_err(in_use)?);
             }
         }
-        None
+        Ok(())
     }
 }
 
@@ -557,7 +559,7 @@ fn shape_with_free_ports(options: &LayoutOptions) -> Result<Shape, LayoutError> 
     }
     for base_port in (FIRST_PORT..LAST_PORT).step_by(100) {
         shape.base_port = base_port;
-        if Layout::plan(Path::new(""), shape.clone()).used_port().is_none() {
+        if Layout::plan(Path::new(""), shape.clone()).check_ports().is_ok() {
             return Ok(shape);
         }
     }
@@ -631,7 +633,7 @@ struct NodeConfig<'a> {
     access: Option<BTreeMap<&'static str, [&'static str; 1]>>,
     nodes: Vec<NodeEntry>,
     regions: Vec<RegionEntry>,
-    catalog: BTreeMap<&'static str, &'a str>,
+    catalog: BTreeMap<&'static str, String>,
 }
 
 #[derive(Serialize)]

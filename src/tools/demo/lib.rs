@@ -48,6 +48,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
+use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tombolo_text::Warning;
@@ -295,32 +296,14 @@ async fn send_command(
     Ok(ExitCode::SUCCESS)
 }
 
-/// The data directory. A temporary one is removed at the end.
-enum DataDir {
-    Given(PathBuf),
-    Temporary(tempfile::TempDir),
-}
-
-impl DataDir {
-    fn choose(given: Option<&Path>) -> anyhow::Result<Self> {
-        match given {
-            Some(path) => {
-                let prepared = prepare_data_dir(path);
-                Ok(Self::Given(prepared.with_context(|| path.display().to_string())?))
-            }
-            None => {
-                let temporary = tempfile::Builder::new().prefix("tombolo-demo-").tempdir();
-                Ok(Self::Temporary(temporary.context("a temporary data directory")?))
-            }
-        }
+/// Returns the data directory, and its owner if the directory is temporary.
+fn choose_data_dir(given: Option<&Path>) -> anyhow::Result<(PathBuf, Option<TempDir>)> {
+    if let Some(path) = given {
+        return Ok((prepare_data_dir(path).with_context(|| path.display().to_string())?, None));
     }
-
-    fn path(&self) -> &Path {
-        match self {
-            Self::Given(path) => path,
-            Self::Temporary(directory) => directory.path(),
-        }
-    }
+    let temporary = tempfile::Builder::new().prefix("tombolo-demo-").tempdir();
+    let temporary = temporary.context("a temporary data directory")?;
+    Ok((temporary.path().to_owned(), Some(temporary)))
 }
 
 /// Signals that end a demo.
@@ -364,9 +347,9 @@ async fn start(
     }
     // Installed before any process starts, so that no signal interrupts a partial start.
     let mut signals = Signals::new()?;
-    let data_dir = DataDir::choose(args.data_dir.as_deref())?;
+    let (data_dir, temporary) = choose_data_dir(args.data_dir.as_deref())?;
     // Canonical, because other invocations may name the directory differently.
-    let data_path = data_dir.path().canonicalize()?;
+    let data_path = data_dir.canonicalize()?;
     let registry = &environment.registry;
     let control_socket = registry.control_socket(&data_path);
     // Bound before any process starts: this also prevents two demos in one directory.
@@ -413,7 +396,7 @@ async fn start(
     if let Some(path) = &args.ready_file {
         remove_stale(path)?;
     }
-    finish(data_dir, result, args.tour, out)
+    finish(temporary, result, args.tour, out)
 }
 
 /// Waits until the nodes are ready, then runs the tour, or reports crashes until it is cancelled.
@@ -485,38 +468,32 @@ async fn report_crashes(demo: &Demo, out: &mut (dyn Write + Send)) -> anyhow::Re
 
 /// Removes temporary data, unless the demo has failed.
 fn finish(
-    data_dir: DataDir,
+    temporary: Option<TempDir>,
     result: anyhow::Result<ExitCode>,
     tour: bool,
     out: &mut (dyn Write + Send),
 ) -> anyhow::Result<ExitCode> {
+    let Some(directory) = temporary else { return result };
     let failed = match &result {
         Ok(code) => tour && *code == ExitCode::FAILURE,
         Err(_) => true,
     };
-    let is_empty = data_dir.path().read_dir().is_ok_and(|mut files| files.next().is_none());
-    match data_dir {
-        DataDir::Temporary(directory) if failed && !is_empty => {
-            let path = directory.keep();
-            writeln!(out, "the data is kept in {}", path.display())?;
-        }
-        DataDir::Temporary(directory) => {
-            let path = directory.path().display().to_string();
-            directory.close().with_context(|| format!("removing {path}"))?;
-        }
-        DataDir::Given(_) => {}
+    let is_empty = directory.path().read_dir().is_ok_and(|mut files| files.next().is_none());
+    if failed && !is_empty {
+        let path = directory.keep();
+        writeln!(out, "the data is kept in {}", path.display())?;
+    } else {
+        let path = directory.path().display().to_string();
+        directory.close().with_context(|| format!("removing {path}"))?;
     }
     result
 }
 
 /// Removes the ready file of an earlier run, which scripts could mistake for the current one.
 fn remove_stale(path: &Path) -> anyhow::Result<()> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| path.display().to_string())
-        }
-        Ok(()) | Err(_) => Ok(()),
-    }
+    tombolo_files::if_found(std::fs::remove_file(path))
+        .with_context(|| path.display().to_string())?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -310,12 +310,7 @@ impl Supervisor {
                 }
                 self.reap().await
             }
-            (Action::Start | Action::Pause, state @ (State::Up { .. } | State::Paused { .. }))
-            | (Action::Resume, state @ State::Up { .. })
-            | (
-                Action::Kill | Action::Pause | Action::Resume | Action::Stop(_),
-                state @ (State::Down | State::Crashed { .. }),
-            ) => {
+            (_, state) => {
                 Err(ProcessError::WrongState { name: self.spec.name.clone(), state: state.name() })
             }
         }

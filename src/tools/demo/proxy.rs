@@ -204,14 +204,6 @@ struct Watch {
 }
 
 impl Watch {
-    fn mode(&self) -> Mode {
-        self.changes.borrow().mode
-    }
-
-    fn delay(&self) -> Duration {
-        self.changes.borrow().delay
-    }
-
     /// Waits until data may pass.
     async fn wait_until_open(&mut self) {
         if self.changes.wait_for(|settings| settings.mode == Mode::Pass).await.is_err() {
@@ -242,22 +234,15 @@ pub async fn serve(
     shutdown: CancellationToken,
 ) {
     let connections = TaskTracker::new();
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            () = shutdown.cancelled() => break,
-            accepted = listener.accept() => accepted,
-        };
+    while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
         match accepted {
             Ok((client, _)) => {
                 let (outbound, inbound, shutdown) =
                     (outbound.clone(), inbound.clone(), shutdown.clone());
                 connections.spawn(async move {
                     outbound.0.connections.fetch_add(1, Ordering::Relaxed);
-                    tokio::select! {
-                        () = shutdown.cancelled() => {}
-                        () = forward(client, target, &outbound, &inbound) => {}
-                    }
+                    let forwarding = forward(client, target, &outbound, &inbound);
+                    shutdown.run_until_cancelled(forwarding).await;
                     outbound.0.connections.fetch_sub(1, Ordering::Relaxed);
                 });
             }
@@ -280,7 +265,7 @@ async fn forward(
 ) {
     // Subscribed before reading a mode, so that no change is missed.
     let (mut outbound_watch, mut inbound_watch) = (outbound.watch(), inbound.watch());
-    let modes = [outbound_watch.mode(), inbound_watch.mode()];
+    let modes = [outbound.mode(), inbound.mode()];
     let mut server = None;
     let is_clean = tokio::select! {
         () = outbound_watch.wait_until_reset() => false,
@@ -373,7 +358,6 @@ async fn read_into_queue(
     queue: mpsc::UnboundedSender<Chunk>,
     link: &DirectedLink,
 ) -> io::Result<()> {
-    let watch = link.watch();
     let budget = Arc::new(Semaphore::new(QUEUE_BYTES as usize));
     let mut buffer = vec![0; CHUNK_BYTES as usize];
     loop {
@@ -395,7 +379,7 @@ async fn read_into_queue(
         link.0.queued.fetch_add(bytes, Ordering::Relaxed);
         let reservation = Reservation { _permit: permit, link: link.clone(), bytes };
         let chunk = Chunk {
-            due: link.enqueue(bytes).await + watch.delay(),
+            due: link.enqueue(bytes).await + link.delay(),
             bytes: Bytes::copy_from_slice(&buffer[..read]),
             reservation,
         };

@@ -16,6 +16,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use tombolo_files::Access;
 
 use crate::layout::Layout;
 use crate::processes::Fleet;
@@ -163,10 +164,8 @@ impl Registry {
     /// Any I/O error.
     pub fn register(&self, running: &RunningDemo) -> io::Result<()> {
         write_json(&running.data_dir.join(RUNNING_FILE), running)?;
-        replace_file(
-            &self.runtime_dir.join(CURRENT_FILE),
-            running.data_dir.as_os_str().as_encoded_bytes(),
-        )
+        let data_dir = running.data_dir.as_os_str().as_encoded_bytes();
+        tombolo_files::replace(&self.runtime_dir.join(CURRENT_FILE), data_dir, Access::Default)
     }
 
     /// Reverts [`Registry::register`], unless a newer demo has been registered since.
@@ -215,11 +214,7 @@ impl Registry {
 pub fn write_json(path: &Path, content: &impl Serialize) -> io::Result<()> {
     let mut bytes = serde_json::to_vec_pretty(content)?;
     bytes.push(b'\n');
-    replace_file(path, &bytes)
-}
-
-fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    tombolo_files::replace(path, bytes, tombolo_files::Access::Default)
+    tombolo_files::replace(path, &bytes, Access::Default)
 }
 
 #[cfg(test)]

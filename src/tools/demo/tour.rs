@@ -21,6 +21,7 @@ mod steps;
 mod thin_link;
 mod undo;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -31,6 +32,7 @@ use tombolo_client::{Client, Keyspace};
 
 use crate::demo::Demo;
 use crate::layout::Shape;
+use crate::network::{NetworkError, Partition};
 
 /// Maximum duration of a step, in addition to the step's own timeouts.
 const STEP_TIMEOUT: Duration = Duration::from_secs(180);
@@ -123,7 +125,7 @@ struct Tour {
     /// Deleted keys of the default namespace, which must not reappear.
     deleted: Vec<String>,
     processes_killed: usize,
-    partitions: usize,
+    partitions: Cell<usize>,
     keys_compared: usize,
     /// Between the step that grows a region and the one that kills a zone of it.
     grown: Option<growth::Grown>,
@@ -143,9 +145,15 @@ impl Tour {
     }
 
     /// Partitions all regions from each other.
-    fn partition_all(&mut self) {
+    fn partition_all(&self) {
         self.demo.network().partition_all();
-        self.partitions += 1;
+        self.partitions.update(|count| count + 1);
+    }
+
+    /// Partitions one region from all others.
+    fn isolate(&self, site: &Site) -> Result<(), NetworkError> {
+        self.partitions.update(|count| count + 1);
+        self.demo.network().isolate(&site.region, Partition::default())
     }
 
     fn heal(&self) {
@@ -199,7 +207,7 @@ pub async fn run(
         acknowledged: BTreeMap::new(),
         deleted: Vec::new(),
         processes_killed: 0,
-        partitions: 0,
+        partitions: Cell::new(0),
         keys_compared: 0,
         grown: None,
     };
@@ -215,7 +223,7 @@ pub async fn run(
             tour.acknowledged.len(),
             tour.sites.len(),
             tour.keys_compared,
-            tour.partitions,
+            tour.partitions.get(),
             tour.processes_killed,
         )?;
     } else {

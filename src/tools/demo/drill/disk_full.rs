@@ -2,13 +2,11 @@
 //!
 //! The real disk does not become full: the server's reserve is most of the free space.
 
-use std::time::Instant;
-
 use anyhow::{Context as _, ensure};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
-use tombolo_client::{Error, Keyspace};
+use tombolo_client::Error;
 
-use super::{PAUSE, POLL_INTERVAL, Rehearsal, TIMEOUT, verify};
+use super::{PAUSE, Rehearsal, TIMEOUT, verify, wait_until};
 
 /// Size of the other program's file.
 const FILE_BYTES: u64 = 1 << 30;
@@ -30,7 +28,9 @@ impl Rehearsal<'_> {
         let file = tempfile::tempfile_in(&self.root)?;
         fallocate(&file, FallocateFlags::empty(), 0, FILE_BYTES).context("reserving disk space")?;
         let keys = self.keys(&["a"]).await?;
-        wait_for_refusal(&keys).await?;
+        let is_refusal = |error: Error| error.reason() == Some("DISK_FULL");
+        let refuses = async || Ok(keys.put("drill", "1").await.is_err_and(is_refusal));
+        wait_until(TIMEOUT / 3, "the region accepts writes on a full disk", refuses).await?;
         let write = self.run(&["put", "hello", "world"]).await;
         ensure!(write.is_err(), "the region accepts writes on a full disk");
         if !self.skips_repair {
@@ -39,14 +39,4 @@ impl Rehearsal<'_> {
         }
         verify(&keys, load).await
     }
-}
-
-async fn wait_for_refusal(keys: &Keyspace) -> anyhow::Result<()> {
-    let is_refusal = |error: Error| error.reason() == Some("DISK_FULL");
-    let deadline = Instant::now() + TIMEOUT / 3;
-    while !keys.put("drill", "1").await.is_err_and(is_refusal) {
-        ensure!(Instant::now() < deadline, "the region accepts writes on a full disk");
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
 }

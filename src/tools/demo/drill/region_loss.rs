@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, bail};
 use tombolo_client::{Keyspace, Session};
 
-use super::{PAUSE, Rehearsal, TIMEOUT, WRITERS, check, missing, wait_for_writes};
+use super::{PAUSE, Rehearsal, TIMEOUT, WRITERS, check, count_missing, wait_for_writes};
 use crate::{
+    demo::open_proxies,
     latency::Latencies,
-    layout::{Layout, LayoutOptions, NodePlan, Proxies, Tuning},
+    layout::{Layout, LayoutOptions, NodePlan, Tuning},
     network::{Network, Partition},
     tour::load::Load,
 };
@@ -48,7 +49,7 @@ impl Rehearsal<'_> {
              s; {} writes in eu were lost, all after the regions lost their connection",
             expected.len(),
             load.longest_gap.as_secs_f64(),
-            missing(&eu, &last).await?.len()
+            count_missing(&eu, &last).await?
         ))
     }
 
@@ -82,12 +83,7 @@ impl Rehearsal<'_> {
         };
         let layout = Layout::load_or_create(&self.root, &options)?;
         let [a, b] = &layout.nodes[..] else { bail!("expected two nodes") };
-        let mut proxies = Proxies::new();
-        for (from, to) in [(a, b), (b, a)] {
-            let address = network.open(&from.region, &to.region, to.link).await?;
-            proxies.insert((from.region.clone(), to.region.clone()), vec![address]);
-        }
-        layout.write_configs(&proxies)?;
+        layout.write_configs(&open_proxies(&network, &layout, &names).await?)?;
         self.start_region(a, &[]).await?;
         self.start_region(b, &[]).await?;
         Ok((network, [a.clone(), b.clone()]))

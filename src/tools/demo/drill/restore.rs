@@ -2,15 +2,12 @@
 //!
 //! As a service would, the follower starts together with the new region, and backs it up while it is empty.
 
-use std::{
-    process::Stdio,
-    time::{Instant, SystemTime},
-};
+use std::{process::Stdio, time::SystemTime};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use tokio::process::Child;
 
-use super::{POLL_INTERVAL, Rehearsal, TIMEOUT, check, free_ports, region_loss::write};
+use super::{Rehearsal, TIMEOUT, check, free_ports, region_loss::write, wait_until};
 use crate::demo::own_command;
 
 impl Rehearsal<'_> {
@@ -57,19 +54,15 @@ impl Rehearsal<'_> {
 
     async fn wait_until_archived(&mut self, place: &str) -> anyhow::Result<()> {
         let present = SystemTime::now();
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+        let is_archived = async || {
             let mut list = own_command(&self.program);
             let listed = list.args(["backup", "list", place, "-o", "json"]).output().await?;
             let listed: serde_json::Value = serde_json::from_slice(&listed.stdout)?;
             let until = listed["backups"].as_array().into_iter().flatten().filter_map(|backup| {
                 humantime::parse_rfc3339(backup["restorable"]["until"].as_str()?).ok()
             });
-            if until.max().is_some_and(|until| present <= until) {
-                return Ok(());
-            }
-            ensure!(Instant::now() < deadline, "the follower does not archive the changes");
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+            Ok(until.max().is_some_and(|until| present <= until))
+        };
+        wait_until(TIMEOUT, "the follower does not archive the changes", is_archived).await
     }
 }

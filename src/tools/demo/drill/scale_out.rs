@@ -29,10 +29,7 @@ impl Rehearsal<'_> {
             self.run(&["ctl", "placement", "status", "--wait"]).await?;
         }
         let admin = self.connect(&[first]).await?.admin();
-        let check = || async {
-            let placement = admin.placement().await.map_err(|error| error.to_string())?;
-            check_shares(&placement).map_err(|error| error.to_string())
-        };
+        let check = || async { check_shares(&admin.placement().await?) };
         eventually(REPORTS_TIMEOUT, check).await?;
         for name in [first, &format!("{first}2")] {
             self.kill(name, &format!("zone {first} is lost")).await?;

@@ -1,10 +1,8 @@
 //! A region doubles its shards twice, and a node crashes in the middle.
 
-use std::time::Instant;
-
 use anyhow::{Context, ensure};
 
-use super::{POLL_INTERVAL, Rehearsal, TIMEOUT};
+use super::{Rehearsal, TIMEOUT, wait_until};
 
 const SHARDS: usize = 12;
 
@@ -15,11 +13,8 @@ impl Rehearsal<'_> {
         if !self.skips_repair {
             let (before, count) = (self.count_shards().await?, &SHARDS.to_string());
             self.run(&["ctl", "shards", "split", count, "--yes"]).await?;
-            let deadline = Instant::now() + TIMEOUT;
-            while self.count_shards().await? == before {
-                ensure!(Instant::now() < deadline, "no shard has split");
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+            let has_split = async || Ok(self.count_shards().await? != before);
+            wait_until(TIMEOUT, "no shard has split", has_split).await?;
             self.kill("c", "a node crashes during the split").await?;
             let port = self.nodes.get("c").context("a node")?.port;
             self.start("c", port, Some("a")).await?;

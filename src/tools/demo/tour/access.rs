@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use tombolo_client::{Client, Code, Error, Token, proto};
 
 use super::observe::eventually;
@@ -29,13 +29,13 @@ pub(super) async fn refuse_without_grant(tour: &mut Tour) -> anyhow::Result<Stri
     for site in &tour.sites {
         let keys = connect(site, &secret).await?.namespace("default");
         // The node that answers may get the token and its grant later than the one that connected.
-        let read = || async { keys.get(&granted).await.map_err(|error| error.to_string()) };
+        let read = || async { Ok(keys.get(&granted).await?) };
         ensure!(eventually(ARRIVAL_TIMEOUT, read).await?.value().is_some(), "{granted} is missing");
         let refused = eventually(ARRIVAL_TIMEOUT, || async {
             let errors = [keys.get(&other).await.err(), keys.put(&granted, "changed").await.err()];
             let codes = errors.map(|error| error.map(|error| error.code()));
             if codes.contains(&Some(Code::Unauthenticated)) && !codes.contains(&None) {
-                return Err(format!("{} does not know the token", site.region));
+                bail!("{} does not know the token", site.region);
             }
             Ok(codes)
         })

@@ -1,11 +1,11 @@
 //! The step about documents that merge field by field.
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use tombolo_client::ConflictFilter;
 use tombolo_client::proto::Rule;
 
 use super::observe::wait_for_values;
-use super::policies::{create, held_by};
+use super::policies::{create, first_two, held_by};
 use super::{Site, Tour};
 
 const KEY: &str = "ada";
@@ -19,10 +19,9 @@ const MERGED: &str = r#"{"address":{"city":"Oslo"},"name":"Ada","phone":"555-019
 pub(super) async fn merge_edits(tour: &mut Tour) -> anyhow::Result<String> {
     let name = format!("{}-profiles", tour.prefix);
     create(tour, &name, Rule::Json, held_by(&tour.sites)).await?;
-    let sites = tour.sites.clone();
-    let [first, second, ..] = &sites[..] else { bail!("too few regions") };
+    let (first, second) = first_two(tour)?;
     let profiles = |site: &Site| site.client.namespace(name.clone());
-    profiles(first).put(KEY, ORIGINAL).ack_regions(u32::try_from(sites.len() - 1)?).await?;
+    profiles(first).put(KEY, ORIGINAL).ack_regions(u32::try_from(tour.sites.len() - 1)?).await?;
 
     tour.partition_all();
     profiles(first).put(KEY, WITH_NEW_PHONE).await.context("changing the phone")?;
@@ -31,7 +30,7 @@ pub(super) async fn merge_edits(tour: &mut Tour) -> anyhow::Result<String> {
     wait_for_values(second, &profiles(second), KEY, &[MOVED]).await?;
 
     tour.heal();
-    for site in &sites {
+    for site in &tour.sites {
         wait_for_values(site, &profiles(site), KEY, &[MERGED]).await?;
         let lost = site.client.conflicts(name.clone()).list(&ConflictFilter::default(), 1).await?;
         ensure!(lost.rows.is_empty(), "{} has dropped a value", site.region);

@@ -36,8 +36,7 @@ pub(super) async fn grow_region(tour: &mut Tour) -> anyhow::Result<String> {
     let client = demo.connect(REGION, CONVERGENCE_TIMEOUT).await?;
     let site = Site { region: REGION.to_owned(), client };
     let before = stable_placement(&site, ZONES.len()).await?;
-    let keys = Tour::default_keys(&site);
-    let load = Load::start(&keys, "growing", WRITERS);
+    let load = Load::start(&Tour::default_keys(&site), "growing", WRITERS);
     tokio::time::sleep(tour.load).await;
 
     let start = Instant::now();
@@ -49,7 +48,7 @@ pub(super) async fn grow_region(tour: &mut Tour) -> anyhow::Result<String> {
     let report = load.finish().await?;
     ensure!(!report.acknowledged.is_empty(), "no write was acknowledged");
     check_shares(&after)?;
-    wait_for_all(&site, &keys, &report.acknowledged).await?;
+    wait_for_all(&site, &report.acknowledged).await?;
     let verified = format!(
         "in a new region with {SHARDS} shards, replicas moved by themselves in {:.1} s; longest pause \
          of a writer {:.1} s; {} acknowledged writes found, {} not acknowledged\n{}",
@@ -75,7 +74,7 @@ pub(super) async fn lose_zone(tour: &mut Tour) -> anyhow::Result<String> {
 
     let report = load.finish().await?;
     acknowledged.extend(report.acknowledged);
-    wait_for_all(&site, &keys, &acknowledged).await?;
+    wait_for_all(&site, &acknowledged).await?;
     let scanned = content(&keys).await.context("scanning without the zone")?;
     let is_scanned = |key: &String| scanned.contains_key(key.as_bytes());
     ensure!(acknowledged.keys().all(is_scanned), "a scan lacks acknowledged writes");
@@ -119,11 +118,10 @@ async fn launch(tour: &Tour) -> anyhow::Result<Demo> {
 
 async fn stable_placement(site: &Site, nodes: usize) -> anyhow::Result<GetPlacementResponse> {
     eventually(MOVES_TIMEOUT, || async {
-        let now = site.client.admin().placement().await.map_err(|error| error.to_string())?;
-        if now.placed && now.stable && now.nodes.len() == nodes {
-            return Ok(now);
-        }
-        Err(format!("the placement on {nodes} nodes is not stable: {now:?}"))
+        let now = site.client.admin().placement().await?;
+        let is_stable = now.placed && now.stable && now.nodes.len() == nodes;
+        ensure!(is_stable, "the placement on {nodes} nodes is not stable: {now:?}");
+        Ok(now)
     })
     .await
 }

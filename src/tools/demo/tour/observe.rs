@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use futures::StreamExt;
 use tombolo_client::{Dot, Entry, GetResult, Keyspace};
 
-use super::Site;
+use super::{Site, Tour};
 
 /// Maximum time for regions to converge.
 pub(super) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(45);
@@ -26,7 +26,7 @@ const CONCURRENT_BATCHES: usize = 4;
 /// what is missing.
 pub(crate) async fn eventually<T, F>(timeout: Duration, check: impl Fn() -> F) -> anyhow::Result<T>
 where
-    F: Future<Output = Result<T, String>>,
+    F: Future<Output = anyhow::Result<T>>,
 {
     let start = Instant::now();
     loop {
@@ -52,11 +52,11 @@ pub(super) async fn wait_for_values(
 ) -> anyhow::Result<GetResult> {
     eventually(CONVERGENCE_TIMEOUT, || async {
         let got = keys.get(key).await;
-        let got = got.map_err(|error| format!("reading {key} in {}: {error}", site.region))?;
+        let got = got.map_err(|error| anyhow!("reading {key} in {}: {error}", site.region))?;
         if same_values(&got, values) {
             return Ok(got);
         }
-        Err(format!("{} returns {} for {key}, not {values:?}", site.region, show(&got)))
+        bail!("{} returns {} for {key}, not {values:?}", site.region, show(&got))
     })
     .await
 }
@@ -76,36 +76,36 @@ pub(super) fn show(got: &GetResult) -> String {
     format!("{:?}", values.collect::<Vec<_>>())
 }
 
-/// Waits until linearizable reads in a region return the expected value of every key.
+/// Waits until linearizable reads in a region return the expected value of every key of `default`.
 pub(super) async fn wait_for_all(
     site: &Site,
-    keys: &Keyspace,
     expected: &BTreeMap<String, String>,
 ) -> anyhow::Result<()> {
+    let keys = Tour::default_keys(site);
     let expected: Vec<(&String, &String)> = expected.iter().collect();
     eventually(CONVERGENCE_TIMEOUT, || async {
-        let batches = expected.chunks(BATCH_KEYS_MAX).map(|batch| find_missing(keys, batch));
+        let batches = expected.chunks(BATCH_KEYS_MAX).map(|batch| find_missing(&keys, batch));
         let mut results = futures::stream::iter(batches).buffer_unordered(CONCURRENT_BATCHES);
         let (mut missing, mut example) = (0, None);
         while let Some(result) = results.next().await {
-            let keys = result.map_err(|error| format!("reading in {}: {error}", site.region))?;
+            let keys = result.map_err(|error| anyhow!("reading in {}: {error}", site.region))?;
             missing += keys.len();
             example = example.or(keys.into_iter().next());
         }
         match example {
             None => Ok(()),
-            Some(example) => Err(format!(
+            Some(example) => bail!(
                 "{missing} of {} acknowledged writes are missing in {}, such as {example}",
                 expected.len(),
                 site.region
-            )),
+            ),
         }
     })
     .await
 }
 
 /// Returns the keys of a batch that do not have the expected value.
-async fn find_missing(
+pub(crate) async fn find_missing(
     keys: &Keyspace,
     batch: &[(&String, &String)],
 ) -> tombolo_client::Result<Vec<String>> {
@@ -193,7 +193,7 @@ mod tests {
 
         let result = eventually(CONVERGENCE_TIMEOUT, || async {
             let attempt = attempts.fetch_add(1, Ordering::Relaxed);
-            if attempt == 3 { Ok(attempt) } else { Err("not yet".into()) }
+            if attempt == 3 { Ok(attempt) } else { Err(anyhow!("not yet")) }
         });
 
         assert_eq!(result.await.unwrap(), 3);
@@ -201,7 +201,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_timeout_reports_the_last_observation() {
-        let error = eventually(Duration::ZERO, || async { Err::<(), _>("no key in eu".into()) });
+        let error = eventually(Duration::ZERO, || async { Err::<(), _>(anyhow!("no key in eu")) });
 
         assert!(error.await.unwrap_err().to_string().contains("no key in eu"));
     }

@@ -2,21 +2,20 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use futures::future::join_all;
 use tombolo_client::proto::{self, Rule};
 use tombolo_client::{Error, Keyspace};
 
 use super::observe::{CONVERGENCE_TIMEOUT, eventually, wait_for_values};
 use super::{Site, Tour};
-use crate::network::Partition;
 use crate::search::region_has;
 
 /// How long a sale waits for rights that cannot arrive.
 const REFUSAL_DEADLINE: Duration = Duration::from_secs(2);
 
 /// The first two regions: the catalog's home, and another one.
-fn first_two(tour: &Tour) -> anyhow::Result<(&Site, &Site)> {
+pub(super) fn first_two(tour: &Tour) -> anyhow::Result<(&Site, &Site)> {
     let [first, second, ..] = &tour.sites[..] else { bail!("too few regions") };
     Ok((first, second))
 }
@@ -63,14 +62,13 @@ pub(super) async fn sell_seat_once(tour: &mut Tour) -> anyhow::Result<String> {
     let [seller] = sold[..] else { bail!("seat 14A was sold by {sold:?}") };
     wait_for_values(successor, &seats(successor), "14A", &[seller]).await?;
 
-    tour.demo.network().isolate(&home.region, Partition::default())?;
+    tour.isolate(home)?;
     let failover = proto::FailOverRequest { name: name.clone(), ..Default::default() };
     successor.client.admin().fail_over(failover).await.context("failing over")?;
     eventually(CONVERGENCE_TIMEOUT, || async {
-        let status = successor.client.admin().namespace_status(&name).await;
-        let regions = status.map_err(|error| error.to_string())?.regions;
+        let regions = successor.client.admin().namespace_status(&name).await?.regions;
         let is_open = regions.iter().any(|it| it.region == successor.region && it.home && it.open);
-        is_open.then_some(()).ok_or_else(|| format!("{} is not the home", successor.region))
+        is_open.then_some(()).with_context(|| format!("{} is not the home", successor.region))
     })
     .await?;
     ensure!(sell(seats(successor), "14A", successor).await?.is_none(), "14A was sold twice");
@@ -83,15 +81,13 @@ pub(super) async fn sell_seat_once(tour: &mut Tour) -> anyhow::Result<String> {
         wait_for_values(site, &seats(site), "14A", &[seller]).await?;
         wait_for_values(site, &seats(site), "14B", &[&successor.region]).await?;
     }
-    let verified = format!(
+    Ok(format!(
         "{} regions tried to sell 14A, and only {seller} did; while {} was cut off, {} took over, \
          refused 14A and sold 14B",
         tour.sites.len(),
         home.region,
         successor.region
-    );
-    tour.partitions += 1;
-    Ok(verified)
+    ))
 }
 
 /// Returns the region if it has sold the seat.
@@ -113,7 +109,7 @@ pub(super) async fn never_oversell(tour: &mut Tour) -> anyhow::Result<String> {
         stock(site).add("lamps", DELIVERY).ack_regions(u32::try_from(regions - 1)?).await?;
     }
 
-    tour.demo.network().partition_all();
+    tour.partition_all();
     let sell_all = async |site: &Site| {
         // Each sees the whole stock, but may sell only its part.
         stock(site).add("lamps", 1 - DELIVERY).await?;
@@ -126,23 +122,21 @@ pub(super) async fn never_oversell(tour: &mut Tour) -> anyhow::Result<String> {
 
     let (first, _) = first_two(tour)?;
     eventually(CONVERGENCE_TIMEOUT, || async {
-        let left = stock(first).get("lamps").await.map_err(|error| error.to_string())?.counter();
-        (left == regions).then_some(()).ok_or_else(|| format!("{left} are left, not {regions}"))
+        let left = stock(first).get("lamps").await?.counter();
+        (left == regions).then_some(()).with_context(|| format!("{left} are left, not {regions}"))
     })
     .await?;
     stock(first).add("lamps", -regions).await.context("selling the rest")?;
     let refusal = stock(first).add("lamps", -1).await.err();
     let reason = refusal.as_ref().and_then(Error::reason);
     ensure!(reason == Some("COUNTER_INSUFFICIENT"), "the last sale returns {refusal:?}");
-    let verified = format!(
+    Ok(format!(
         "of {} lamps, {regions} partitioned regions sold {} and refused more; after healing, {} sold \
          the rest, and not one more",
         DELIVERY * regions,
         (DELIVERY - 1) * regions,
         first.region
-    );
-    tour.partitions += 1;
-    Ok(verified)
+    ))
 }
 
 pub(super) fn held_by<'a>(sites: impl IntoIterator<Item = &'a Site>) -> proto::NamespacePolicy {
@@ -169,9 +163,9 @@ async fn wait_until_finished(tour: &Tour, name: &str) -> anyhow::Result<()> {
     for site in &tour.sites {
         eventually(CONVERGENCE_TIMEOUT, || async {
             let status = site.client.admin().namespace_status(name).await;
-            let status = status.map_err(|error| format!("{name} in {}: {error}", site.region))?;
+            let status = status.map_err(|error| anyhow!("{name} in {}: {error}", site.region))?;
             let waits = status.regions.into_iter().flat_map(|region| region.waits_for);
-            status.finished.then_some(()).ok_or_else(|| waits.collect::<Vec<_>>().join("; "))
+            status.finished.then_some(()).with_context(|| waits.collect::<Vec<_>>().join("; "))
         })
         .await?;
     }

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use futures::future::try_join_all;
 use tombolo_client::proto::{Link, LinkPhase, Membership, Region, Rule, value};
-use tombolo_client::{Client, ClientConfig, ConflictFilter, Consistency, Error, WriteOutcome};
+use tombolo_client::{Client, ConflictFilter, Consistency, Error, WriteOutcome};
 
 use super::access::refuse_without_grant;
 use super::documents::merge_edits;
@@ -27,7 +27,6 @@ use super::{Run, Site, Step, Tour};
 use crate::demo::READY_TIMEOUT;
 use crate::extra_region::ExtraRegion;
 use crate::layout::{CHANGE_LOG_BYTES, Shape};
-use crate::network::Partition;
 
 /// Time for which data must not cross a partition.
 const LEAK_TIME: Duration = Duration::from_millis(500);
@@ -209,13 +208,7 @@ async fn keep_last_write(tour: &mut Tour) -> anyhow::Result<String> {
     let slowest = write_in_two_regions(tour, &key, false).await?;
     tokio::time::sleep(LEAK_TIME).await;
     for site in &tour.sites[..2] {
-        let got = Tour::default_keys(site).get(&key).await?;
-        ensure!(
-            same_values(&got, &[&value_of(site)]),
-            "during the partition, {} returns {}",
-            site.region,
-            show(&got)
-        );
+        check_during_partition(site, &key, &value_of(site)).await?;
     }
 
     tour.heal();
@@ -223,7 +216,7 @@ async fn keep_last_write(tour: &mut Tour) -> anyhow::Result<String> {
     let winner = eventually(CONVERGENCE_TIMEOUT, || async {
         let reads = tour.sites.iter().map(|site| async {
             let got = Tour::default_keys(site).get(&key).await;
-            got.map_err(|error| format!("reading in {}: {error}", site.region))
+            got.map_err(|error| anyhow!("reading in {}: {error}", site.region))
         });
         let reads = try_join_all(reads).await?;
         let values = || reads.iter().map(show).collect::<Vec<_>>().join(", ");
@@ -231,7 +224,7 @@ async fn keep_last_write(tour: &mut Tour) -> anyhow::Result<String> {
         let is_equal = dots.len() == reads.len() && dots.windows(2).all(|pair| pair[0] == pair[1]);
         match reads.iter().find_map(|got| got.value()) {
             Some(value) if is_equal => Ok(String::from_utf8_lossy(value).into_owned()),
-            Some(_) | None => Err(format!("the regions return {}", values())),
+            Some(_) | None => bail!("the regions return {}", values()),
         }
     })
     .await?;
@@ -247,20 +240,13 @@ async fn keep_last_write(tour: &mut Tour) -> anyhow::Result<String> {
 /// Restores the value that lost in [`keep_last_write`].
 async fn restore_loser(tour: &mut Tour) -> anyhow::Result<String> {
     let key = tour.key("profile");
+    let filter = &ConflictFilter { key_prefix: key.clone().into(), ..ConflictFilter::default() };
     let ids = try_join_all(tour.sites.iter().map(|site| {
-        let filter = ConflictFilter { key_prefix: key.clone().into(), ..ConflictFilter::default() };
-        eventually(CONVERGENCE_TIMEOUT, move || {
-            let filter = filter.clone();
-            async move {
-                let ledger = site.client.conflicts("default");
-                match ledger.list(&filter, 2).await {
-                    Ok(list) if list.rows.len() == 1 => Ok(list.rows[0].id.clone()),
-                    Ok(list) => {
-                        Err(format!("{} lists {} conflicts, not 1", site.region, list.rows.len()))
-                    }
-                    Err(error) => Err(format!("listing in {}: {error}", site.region)),
-                }
-            }
+        eventually(CONVERGENCE_TIMEOUT, move || async move {
+            let list = site.client.conflicts("default").list(filter, 2).await;
+            let rows = list.map_err(|error| anyhow!("listing in {}: {error}", site.region))?.rows;
+            ensure!(rows.len() == 1, "{} lists {} conflicts, not 1", site.region, rows.len());
+            Ok(rows[0].id.clone())
         })
     }))
     .await?;
@@ -294,18 +280,16 @@ async fn count_in_partitions(tour: &mut Tour) -> anyhow::Result<String> {
         let keys = &keys;
         try_join_all(tour.sites.iter().map(move |site| {
             eventually(CONVERGENCE_TIMEOUT, move || async move {
-                match keys(site).get("visits").await {
-                    Ok(got) if got.counter() == expected => Ok(()),
-                    Ok(got) => {
-                        Err(format!("{} returns {}, not {expected}", site.region, got.counter()))
-                    }
-                    Err(error) => Err(format!("reading in {}: {error}", site.region)),
-                }
+                let got = keys(site).get("visits").await;
+                let sum =
+                    got.map_err(|error| anyhow!("reading in {}: {error}", site.region))?.counter();
+                ensure!(sum == expected, "{} returns {sum}, not {expected}", site.region);
+                Ok(())
             })
         }))
     };
 
-    tour.demo.network().partition_all();
+    tour.partition_all();
     for site in &tour.sites {
         for number in 1..=ADDITIONS {
             let outcome = keys(site).add("visits", 1).await?;
@@ -322,7 +306,7 @@ async fn count_in_partitions(tour: &mut Tour) -> anyhow::Result<String> {
     wait_for_sum(ADDITIONS * regions).await?;
 
     // A reset removes only the additions that its region has applied; concurrent ones remain.
-    tour.demo.network().partition_all();
+    tour.partition_all();
     let (home, others) = home_and_others(tour)?;
     keys(home).delete("visits").await?;
     for site in others {
@@ -330,7 +314,6 @@ async fn count_in_partitions(tour: &mut Tour) -> anyhow::Result<String> {
     }
     tour.heal();
     wait_for_sum(7 * (regions - 1)).await?;
-    tour.partitions += 2;
     Ok(format!(
         "{ADDITIONS} additions in each of {regions} partitioned regions result in {}; after a \
          reset in {}, only concurrent ones remain: {} in all regions",
@@ -343,29 +326,21 @@ async fn count_in_partitions(tour: &mut Tour) -> anyhow::Result<String> {
 async fn delete_in_partition(tour: &mut Tour) -> anyhow::Result<String> {
     let key = tour.key("deleted");
     let (home, others) = home_and_others(tour)?;
-    let home = home.clone();
-    let others = others.to_vec();
-    Tour::default_keys(&home).put(&key, "still here").await?;
+    Tour::default_keys(home).put(&key, "still here").await?;
     wait_everywhere(tour, "default", &key, &["still here"]).await?;
 
     tour.partition_all();
-    Tour::default_keys(&home).delete(&key).await?;
-    for site in &others {
+    Tour::default_keys(home).delete(&key).await?;
+    for site in others {
         let keys = Tour::default_keys(site);
         keys.put(tour.key(&format!("other-{}", site.region)), "concurrent").await?;
-        let got = keys.get(&key).await?;
-        ensure!(
-            same_values(&got, &["still here"]),
-            "during the partition, {} returns {}",
-            site.region,
-            show(&got)
-        );
+        check_during_partition(site, &key, "still here").await?;
     }
 
     tour.heal();
     wait_everywhere(tour, "default", &key, &[]).await?;
     for site in &tour.sites {
-        for other in &others {
+        for other in others {
             let other_key = tour.key(&format!("other-{}", other.region));
             wait_for_values(site, &Tour::default_keys(site), &other_key, &["concurrent"]).await?;
         }
@@ -377,12 +352,13 @@ async fn delete_in_partition(tour: &mut Tour) -> anyhow::Result<String> {
             show(&got)
         );
     }
-    tour.deleted.push(key);
-    Ok(format!(
+    let verified = format!(
         "deleted in {} while {} regions still had it; deleted in all regions after healing",
         home.region,
         others.len()
-    ))
+    );
+    tour.deleted.push(key);
+    Ok(verified)
 }
 
 async fn repair_isolated_region(tour: &mut Tour) -> anyhow::Result<String> {
@@ -395,7 +371,7 @@ async fn repair_isolated_region(tour: &mut Tour) -> anyhow::Result<String> {
     Tour::default_keys(home).put(&deleted, "still here").await?;
     wait_for_values(isolated, &Tour::default_keys(isolated), &deleted, &["still here"]).await?;
 
-    tour.demo.network().isolate(&isolated.region, Partition::default())?;
+    tour.isolate(isolated)?;
     let mut written = BTreeMap::new();
     let keys = Tour::default_keys(home);
     for number in 0..WRITES {
@@ -411,9 +387,9 @@ async fn repair_isolated_region(tour: &mut Tour) -> anyhow::Result<String> {
     Tour::default_keys(isolated).put(&added, "kept").await?;
     eventually(CONVERGENCE_TIMEOUT, || async {
         let links = home.client.admin().list_links(Some(&isolated.region)).await;
-        let links = links.map_err(|error| format!("links of {}: {error}", home.region))?;
+        let links = links.map_err(|error| anyhow!("links of {}: {error}", home.region))?;
         if let Some(node) = links.unreachable.first() {
-            return Err(format!("links of {}: {node} does not respond", home.region));
+            bail!("links of {}: {node} does not respond", home.region);
         }
         let links = links.links;
         let log_bytes: u64 = links.iter().map(|link| link.unacknowledged_bytes).sum();
@@ -422,7 +398,7 @@ async fn repair_isolated_region(tour: &mut Tour) -> anyhow::Result<String> {
         if log_bytes <= (shards + 2) * CHANGE_LOG_BYTES {
             return Ok(());
         }
-        Err(format!("the change log for {} still has {log_bytes} bytes", isolated.region))
+        bail!("the change log for {} still has {log_bytes} bytes", isolated.region)
     })
     .await?;
 
@@ -448,14 +424,13 @@ async fn repair_isolated_region(tour: &mut Tour) -> anyhow::Result<String> {
     tokio::time::timeout(CONVERGENCE_TIMEOUT, repaired)
         .await
         .with_context(|| format!("no link of {} has repaired", isolated.region))??;
-    wait_for_all(isolated, &Tour::default_keys(isolated), &written).await?;
+    wait_for_all(isolated, &written).await?;
     let duration = start.elapsed();
     for site in &tour.sites {
         wait_for_values(site, &Tour::default_keys(site), &deleted, &[]).await?;
         wait_for_values(site, &Tour::default_keys(site), &added, &["kept"]).await?;
     }
     let (home, isolated) = (home.region.clone(), isolated.region.clone());
-    tour.partitions += 1;
     tour.deleted.push(deleted);
     Ok(format!(
         "{home} wrote {WRITES} values and trimmed its change log while {isolated} was isolated; a \
@@ -521,10 +496,10 @@ async fn kill_leader(tour: &mut Tour) -> anyhow::Result<String> {
 
     let report = load.finish().await?;
     ensure!(!report.acknowledged.is_empty(), "no write was acknowledged");
-    wait_for_all(&home, &Tour::default_keys(&home), &report.acknowledged).await?;
+    wait_for_all(&home, &report.acknowledged).await?;
     tour.demo.restart(&victim).await?;
     for site in &tour.sites {
-        wait_for_all(site, &Tour::default_keys(site), &report.acknowledged).await?;
+        wait_for_all(site, &report.acknowledged).await?;
     }
     let writes = report.acknowledged.len();
     tour.acknowledged.extend(report.acknowledged);
@@ -544,13 +519,10 @@ pub(super) async fn wait_for_writers(load: &Load, victim: &str) -> anyhow::Resul
     for acks in 1..=ACKS_AFTER_FAULT {
         eventually(FAILOVER_TIMEOUT, || async {
             let progress = load.progress().into_iter().zip(&before);
-            match progress.filter(|&(now, before)| now < before + acks).count() {
-                0 => Ok(()),
-                n => Err(format!(
-                    "{n} of {} writers are stuck since {victim} was killed",
-                    before.len()
-                )),
-            }
+            let stuck = progress.filter(|&(now, before)| now < before + acks).count();
+            let writers = before.len();
+            ensure!(stuck == 0, "{stuck} of {writers} writers are stuck since {victim} was killed");
+            Ok(())
         })
         .await?;
     }
@@ -570,7 +542,7 @@ async fn kill_all_nodes(tour: &mut Tour) -> anyhow::Result<String> {
     // On a busy machine, the first write can take longer than that.
     eventually(FAILOVER_TIMEOUT, || async {
         let has_written = |load: &Load| load.progress().iter().any(|&writes| writes > 0);
-        loads.iter().all(has_written).then_some(()).ok_or("a region acknowledged no write".into())
+        loads.iter().all(has_written).then_some(()).context("a region acknowledged no write")
     })
     .await?;
     tour.demo.fleet().kill_all().await?;
@@ -588,7 +560,7 @@ async fn kill_all_nodes(tour: &mut Tour) -> anyhow::Result<String> {
     let writes = acknowledged.len();
     tour.acknowledged.extend(acknowledged);
     for site in &tour.sites {
-        wait_for_all(site, &Tour::default_keys(site), &tour.acknowledged).await?;
+        wait_for_all(site, &tour.acknowledged).await?;
     }
     Ok(format!(
         "{} processes ready again after {:.1} s; {writes} writes acknowledged just before, and \
@@ -604,14 +576,14 @@ async fn compare_regions(tour: &mut Tour) -> anyhow::Result<String> {
         compared += eventually(CONVERGENCE_TIMEOUT, || async {
             let scans = tour.sites.iter().map(|site| async {
                 let content = content(&site.client.namespace(namespace)).await;
-                content.map_err(|error| format!("scanning {namespace} in {}: {error}", site.region))
+                content.map_err(|error| anyhow!("scanning {namespace} in {}: {error}", site.region))
             });
             let contents: Vec<Content> = try_join_all(scans).await?;
             let sites = tour.sites.iter().zip(&contents).collect::<Vec<_>>();
             for pair in sites.windows(2) {
                 let ((a, content_a), (b, content_b)) = (pair[0], pair[1]);
                 if let Some(difference) = difference(a, content_a, b, content_b) {
-                    return Err(format!("{namespace}: {difference}"));
+                    bail!("{namespace}: {difference}");
                 }
             }
             Ok(contents.first().map_or(0, |content| content.len()))
@@ -642,12 +614,7 @@ async fn add_region(tour: &mut Tour) -> anyhow::Result<String> {
     let number = u16::try_from(highest + 1).context("no region number is available")?;
     let name = format!("extra-{number}");
     let extra_region = ExtraRegion::start(&tour.demo, &name, number, 1).await?;
-    let config = ClientConfig {
-        endpoints: extra_region.endpoints(),
-        security: extra_region.security(),
-        deadline: CONVERGENCE_TIMEOUT,
-        ..Default::default()
-    };
+    let config = extra_region.layout().client_config(&name, CONVERGENCE_TIMEOUT);
     let client = Client::connect(config).await.context("connecting to the new region")?;
     let read = client.namespace("default").get("anything").deadline(NEW_REGION_DEADLINE).await;
     ensure!(read.is_err(), "a region without data served a read");
@@ -659,8 +626,8 @@ async fn add_region(tour: &mut Tour) -> anyhow::Result<String> {
         regions.iter().any(|it| it.name == name && it.membership() == Membership::Active)
     };
     eventually(CONVERGENCE_TIMEOUT, || async {
-        let regions = admin.list_regions().await.map_err(|error| error.to_string())?.regions;
-        if is_active(regions) { Ok(()) } else { Err(format!("{name} is not active")) }
+        let regions = admin.list_regions().await?.regions;
+        if is_active(regions) { Ok(()) } else { bail!("{name} is not active") }
     })
     .await?;
     let duration = start.elapsed();
@@ -677,10 +644,10 @@ async fn add_region(tour: &mut Tour) -> anyhow::Result<String> {
         let mut contents = Vec::new();
         for site in [home, &site] {
             let content = content(&Tour::default_keys(site)).await;
-            contents.push(content.map_err(|error| format!("{}: {error}", site.region))?);
+            contents.push(content.map_err(|error| anyhow!("{}: {error}", site.region))?);
         }
         match difference(home, &contents[0], &site, &contents[1]) {
-            Some(difference) => Err(difference),
+            Some(difference) => bail!(difference),
             None => Ok(contents[0].len()),
         }
     })
@@ -688,8 +655,8 @@ async fn add_region(tour: &mut Tour) -> anyhow::Result<String> {
 
     admin.remove_region(&name).await?;
     extra_region.stop().await;
-    for directory in extra_region.directories() {
-        std::fs::remove_dir_all(&directory).ok();
+    for node in extra_region.nodes() {
+        std::fs::remove_dir_all(&node.directory).ok();
     }
     tour.acknowledged.extend(report.acknowledged);
     Ok(format!(
@@ -713,6 +680,17 @@ async fn wait_everywhere(
     for site in &tour.sites {
         wait_for_values(site, &site.client.namespace(name), key, values).await?;
     }
+    Ok(())
+}
+
+async fn check_during_partition(site: &Site, key: &str, expected: &str) -> anyhow::Result<()> {
+    let got = Tour::default_keys(site).get(key).await?;
+    let region = &site.region;
+    ensure!(
+        same_values(&got, &[expected]),
+        "during the partition, {region} returns {}",
+        show(&got)
+    );
     Ok(())
 }
 
@@ -751,7 +729,7 @@ async fn create_namespace(tour: &Tour, name: &str, rule: Rule) -> anyhow::Result
     for site in &tour.sites {
         eventually(CONVERGENCE_TIMEOUT, || async {
             let namespace = site.client.admin().get_namespace(name).await;
-            namespace.map(drop).map_err(|error| format!("no {name} in {}: {error}", site.region))
+            namespace.map(drop).map_err(|error| anyhow!("no {name} in {}: {error}", site.region))
         })
         .await?;
     }

@@ -61,10 +61,9 @@ pub(super) async fn pass_backlog(tour: &mut Tour) -> anyhow::Result<String> {
     let written = content(&import(home)).await?;
     for site in others {
         eventually(CONVERGENCE_TIMEOUT, || async {
-            let count = count(site).await.map_err(|error| error.to_string())?;
-            (count == VALUES)
-                .then_some(())
-                .ok_or_else(|| format!("{} has {count} of {VALUES} values", site.region))
+            let count = count(site).await?;
+            ensure!(count == VALUES, "{} has {count} of {VALUES} values", site.region);
+            Ok(())
         })
         .await?;
         ensure!(content(&import(site)).await? == written, "{} has other values", site.region);

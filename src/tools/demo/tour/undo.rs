@@ -47,9 +47,9 @@ pub(super) async fn undo_bad_job(tour: &mut Tour) -> anyhow::Result<String> {
         command(&["backup", "follow"], &["--interval", "500ms", "--accept", "exposure"]);
     let mut follower = follow.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
     eventually(CONVERGENCE_TIMEOUT, || async {
-        let list = json_of(command(&["backup", "list"], &[])).await.map_err(|it| it.to_string())?;
+        let list = json_of(command(&["backup", "list"], &[])).await?;
         let period = list["backups"][0].get("restorable");
-        period.map(drop).ok_or_else(|| "the continuous backup has not begun".to_owned())
+        period.map(drop).context("the continuous backup has not begun")
     })
     .await?;
     tokio::time::sleep(ROUNDING).await;
