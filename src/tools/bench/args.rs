@@ -147,30 +147,9 @@ pub enum OutputFormat {
     Json,
 }
 
-impl TargetKind {
-    /// The name on the command line and in reports.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Tombolo => "tombolo",
-            Self::Library => "library",
-            Self::Etcd => "etcd",
-            Self::Http => "http",
-        }
-    }
-}
-
-impl OperationKind {
-    /// The name on the command line and in reports.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Put => "put",
-            Self::Get => "get",
-            Self::Mixed => "mixed",
-            Self::Commit => "commit",
-            Self::CommitAcross => "commit-across",
-            Self::Transfer => "transfer",
-        }
-    }
+/// The name of an option's value on the command line and in reports.
+pub(crate) fn name_of(value: impl ValueEnum) -> String {
+    value.to_possible_value().unwrap_or_default().get_name().to_owned()
 }
 
 fn parse_value_bytes(text: &str) -> Result<u32, String> {
@@ -193,7 +172,7 @@ impl BenchArgs {
             OperationKind::Commit | OperationKind::CommitAcross => self.target != TargetKind::Http,
             OperationKind::Transfer => self.target == TargetKind::Library,
         };
-        ensure!(is_possible, "--target {} has no --op {}", self.target.name(), self.op.name());
+        ensure!(is_possible, "--target {} has no --op {}", name_of(self.target), name_of(self.op));
         ensure!(
             self.op != OperationKind::Transfer || 2 <= self.keys,
             "a transfer needs two --keys"

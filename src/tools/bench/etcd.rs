@@ -46,19 +46,14 @@ pub(crate) struct EtcdClient {
 pub(crate) async fn connect(args: &BenchArgs) -> anyhow::Result<Etcd> {
     let count = args.connection_count();
     let security = args.security()?;
-    let channels = match args.etcd_members {
-        EtcdMembers::Leader => {
-            let leader = find_leader(&args.endpoints, &security).await?;
-            open(leader, count, &security).await?
-        }
-        EtcdMembers::All => {
-            let mut channels = Vec::with_capacity(count);
-            for address in args.endpoints.iter().cycle().take(count) {
-                channels.append(&mut open(address, 1, &security).await?);
-            }
-            channels
-        }
+    let members = match args.etcd_members {
+        EtcdMembers::Leader => vec![find_leader(&args.endpoints, &security).await?],
+        EtcdMembers::All => args.endpoints.iter().map(String::as_str).collect(),
     };
+    let mut channels = Vec::with_capacity(count);
+    for address in members.iter().cycle().take(count) {
+        channels.append(&mut open(address, 1, &security).await?);
+    }
     Ok(Etcd { channels })
 }
 
@@ -88,10 +83,10 @@ pub(crate) async fn preload(etcd: &Etcd, args: &BenchArgs) -> anyhow::Result<()>
         clients.spawn(async move {
             loop {
                 let first = next.fetch_add(batch_keys, Ordering::Relaxed);
-                if workload.keys() <= first {
+                if workload.keys <= first {
                     return anyhow::Ok(());
                 }
-                let numbers = first..workload.keys().min(first + batch_keys);
+                let numbers = first..workload.keys.min(first + batch_keys);
                 let batch: Vec<_> = numbers.map(|number| workload.preload(number)).collect();
                 client.store(&batch).await?;
             }

@@ -2,6 +2,8 @@
 //!
 //! Like most HTTP clients, it does not know the leaders, so the servers forward calls.
 
+use std::sync::Arc;
+
 use anyhow::{anyhow, ensure};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
@@ -31,9 +33,7 @@ pub(crate) struct Http {
 
 pub(crate) struct HttpClient {
     address: String,
-    namespace: String,
-    security: ChannelSecurity,
-    authorization: Option<String>,
+    http: Arc<Http>,
     /// Opened by the first call, and again after a failure.
     connection: Option<SendRequest<Full<Bytes>>>,
 }
@@ -46,25 +46,25 @@ struct Page {
 }
 
 /// Checks the options. Connections are opened later.
-pub(crate) fn connect(args: &BenchArgs) -> anyhow::Result<Http> {
+pub(crate) fn connect(args: &BenchArgs) -> anyhow::Result<Arc<Http>> {
     ensure!(!args.endpoints.is_empty(), "no endpoint given");
     let (token, mut metadata) = (args.token(), MetadataMap::new());
     token.as_ref().map(Token::check).transpose()?;
     token.inspect(|token| token.add_to(&mut metadata));
     let authorization = metadata.get(AUTHORIZATION.as_str()).and_then(|it| it.to_str().ok());
     let authorization = authorization.map(str::to_owned);
-    Ok(Http { args: args.clone(), security: args.security()?, authorization })
+    Ok(Arc::new(Http { args: args.clone(), security: args.security()?, authorization }))
 }
 
 /// Stores every key once, except those of an earlier run.
-pub(crate) async fn preload(http: &Http, args: &BenchArgs) -> anyhow::Result<()> {
+pub(crate) async fn preload(http: &Arc<Http>, args: &BenchArgs) -> anyhow::Result<()> {
     let mut clients = JoinSet::new();
     for number in 0..PRELOAD_CLIENTS {
         let (mut client, first) =
             (http.client(number), args.stored_keys.saturating_add(number as u64));
         let workload = Workload::of(args);
         clients.spawn(async move {
-            for number in (first..workload.keys()).step_by(PRELOAD_CLIENTS) {
+            for number in (first..workload.keys).step_by(PRELOAD_CLIENTS) {
                 let (key, value) = workload.preload(number);
                 client.put(key, value).await.map_err(|failure| anyhow!(failure.0))?;
             }
@@ -74,18 +74,13 @@ pub(crate) async fn preload(http: &Http, args: &BenchArgs) -> anyhow::Result<()>
     clients.join_all().await.into_iter().collect()
 }
 
-impl Target for Http {
+impl Target for Arc<Http> {
     type Client = HttpClient;
 
     fn client(&self, number: usize) -> HttpClient {
         let endpoints = &self.args.endpoints;
-        HttpClient {
-            address: address_of(&endpoints[number % endpoints.len()]).to_owned(),
-            namespace: self.args.namespace.clone(),
-            security: self.security.clone(),
-            authorization: self.authorization.clone(),
-            connection: None,
-        }
+        let address = address_of(&endpoints[number % endpoints.len()]).to_owned();
+        HttpClient { address, http: Arc::clone(self), connection: None }
     }
 
     fn connections(&self) -> usize {
@@ -96,9 +91,10 @@ impl Target for Http {
 impl HttpClient {
     /// A request to a path below the namespace. The keys of a workload need no escaping.
     fn request(&self, method: Method, parts: &[&[u8]]) -> Builder {
-        let path = format!("/v1/kv/{}{}", self.namespace, String::from_utf8_lossy(&parts.concat()));
+        let namespace = &self.http.args.namespace;
+        let path = format!("/v1/kv/{namespace}{}", String::from_utf8_lossy(&parts.concat()));
         let request = Request::builder().method(method).uri(path).header(HOST, &self.address);
-        match &self.authorization {
+        match &self.http.authorization {
             Some(authorization) => request.header(AUTHORIZATION, authorization),
             None => request,
         }
@@ -133,7 +129,7 @@ impl HttpClient {
     }
 
     async fn open(&mut self) -> anyhow::Result<SendRequest<Full<Bytes>>> {
-        let stream = self.security.connect_http(&self.address).await?;
+        let stream = self.http.security.connect_http(&self.address).await?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         // Ends when the sender is dropped.
         tokio::spawn(connection);

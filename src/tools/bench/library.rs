@@ -45,7 +45,7 @@ pub(crate) async fn preload(args: &BenchArgs) -> anyhow::Result<()> {
     let client = Client::connect(config).await?;
     let mut writer = client.namespace(&args.namespace).bulk_writer();
     let workload = Workload::of(args);
-    for number in args.stored_keys..workload.keys() {
+    for number in args.stored_keys..workload.keys {
         let (key, value) = workload.preload(number);
         writer.put(key, value).await?;
     }

@@ -9,18 +9,17 @@ use anyhow::bail;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::args::BenchArgs;
+use crate::args::{BenchArgs, name_of};
 use crate::driver::Run;
 use crate::workload::Kind;
-use crate::ycsb::Mix;
 
 /// The configuration and the results of a measurement.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// `tombolo`, `library` or `etcd`.
-    pub target: &'static str,
+    pub target: String,
     /// As in `--op`; `mixed` for a workload.
-    pub op: &'static str,
+    pub op: String,
     /// Percentage of gets.
     pub reads_percent: u32,
     pub clients: u32,
@@ -52,7 +51,7 @@ pub struct Report {
     pub warmup_operations: u64,
     pub operations_per_client: PerClient,
     /// As in `--workload`; null without it.
-    pub workload: Option<&'static str>,
+    pub workload: Option<String>,
 }
 
 /// The successful calls of the clients that had the least and the most.
@@ -131,8 +130,8 @@ impl Report {
         }
         let server_cpu = || run.servers.iter().map(|it| it.cpu_us);
         Ok(Self {
-            target: args.target.name(),
-            op: args.operation().name(),
+            target: name_of(args.target),
+            op: name_of(args.operation()),
             reads_percent: args.reads_percent(),
             clients: args.clients,
             rate: args.rate,
@@ -158,13 +157,13 @@ impl Report {
                 least: run.successes.iter().copied().min().unwrap_or(0),
                 most: run.successes.iter().copied().max().unwrap_or(0),
             },
-            workload: args.workload.map(Mix::name),
+            workload: args.workload.map(name_of),
         })
     }
 
     pub(crate) fn write_table(&self, out: &mut (dyn Write + Send)) -> io::Result<()> {
         let Self { target, op, clients, connections, keys, value_bytes, .. } = self;
-        let op = self.workload.map_or_else(|| (*op).to_owned(), |it| format!("workload {it}"));
+        let op = self.workload.as_ref().map_or_else(|| op.clone(), |mix| format!("workload {mix}"));
         let width = self.by_operation.iter().map(|it| it.op.len()).fold(9, usize::max);
         writeln!(
             out,
@@ -298,7 +297,10 @@ mod tests {
     #[test]
     fn a_workload_reports_its_operations_even_if_none_succeeded() {
         let report = Report::new(&parse("--workload f").unwrap(), 1, &run(&[], &[1], 0)).unwrap();
-        assert_eq!((report.op, report.workload, report.reads_percent), ("mixed", Some("f"), 50));
+        assert_eq!(
+            (report.op.as_str(), report.workload.as_deref(), report.reads_percent),
+            ("mixed", Some("f"), 50)
+        );
         let mut table = Vec::new();
         report.write_table(&mut table).unwrap();
         let table = String::from_utf8(table).unwrap();

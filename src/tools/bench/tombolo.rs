@@ -52,7 +52,7 @@ struct Topology {
     nodes: BTreeMap<u64, String>,
     /// Term and node id of each shard's leader.
     leaders: Vec<(u64, Option<u64>)>,
-    /// The ids of the shards; empty if the nodes do not report them.
+    /// The ids of the shards.
     shard_ids: Arc<[u32]>,
 }
 
@@ -305,8 +305,7 @@ impl TomboloClient {
         let info = info.filter(|it| matches!(&*it.reason, "NOT_LEADER" | "NO_LEADER"));
         let shard = info.and_then(|it| it.metadata.get("shard")?.parse::<u32>().ok());
         self.stale.notify_one();
-        !self.initial_shards.is_empty()
-            && shard.is_some_and(|it| !self.initial_shards.contains(&it))
+        shard.is_some_and(|it| !self.initial_shards.contains(&it))
     }
 
     fn fail(&self, status: tonic::Status) -> Failure {

@@ -81,7 +81,7 @@ impl Kind {
 /// Shared by all clients of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
-    keys: u64,
+    pub(crate) keys: u64,
     reads_percent: u32,
     value_bytes: u32,
     /// The text of each value, in which `?` stands for a random letter.
@@ -183,10 +183,6 @@ impl Workload {
             tag.push(b'-');
         }
         [&b"bench-{"[..], &tag, b"}"].concat().into()
-    }
-
-    pub(crate) fn keys(&self) -> u64 {
-        self.keys
     }
 }
 

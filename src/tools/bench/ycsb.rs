@@ -34,18 +34,6 @@ pub enum Mix {
 }
 
 impl Mix {
-    /// The name on the command line and in reports.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::A => "a",
-            Self::B => "b",
-            Self::C => "c",
-            Self::D => "d",
-            Self::E => "e",
-            Self::F => "f",
-        }
-    }
-
     /// Its operations, with their percentages.
     pub(crate) const fn shares(self) -> &'static [(Kind, u32)] {
         match self {
