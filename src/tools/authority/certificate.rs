@@ -145,16 +145,11 @@ fn common_name(name: &X509Name<'_>) -> String {
 fn host(name: &GeneralName<'_>) -> Option<Host> {
     match name {
         GeneralName::DNSName(name) => Some(Host::Name((*name).to_owned())),
-        GeneralName::IPAddress(bytes) => {
-            let v4 = |bytes: &[u8]| <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from);
-            let v6 = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from);
-            match bytes.len() {
-                4 | 8 => v4(&bytes[..4]),
-                16 | 32 => v6(&bytes[..16]),
-                _ => None,
-            }
-            .map(Host::Address)
-        }
+        GeneralName::IPAddress(bytes) => match bytes.len() {
+            4 | 8 => Some(Host::Address(IpAddr::from(*bytes.first_chunk::<4>()?))),
+            16 | 32 => Some(Host::Address(IpAddr::from(*bytes.first_chunk::<16>()?))),
+            _ => None,
+        },
         _ => None,
     }
 }

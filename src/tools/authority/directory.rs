@@ -179,9 +179,17 @@ impl Directory {
     /// The owners whose certificates some TLS libraries refuse until they are renewed with the root.
     /// See [`Certificate::has_restricted_address`].
     pub fn owners_with_restricted_address(&self) -> Result<Vec<Principal>, Error> {
+        self.owners_where(Certificate::has_restricted_address)
+    }
+
+    /// The owners whose chain of certificates meets a condition.
+    fn owners_where(
+        &self,
+        is_wanted: impl Fn(&[Certificate]) -> bool,
+    ) -> Result<Vec<Principal>, Error> {
         let mut owners = Vec::new();
         for owner in self.certificates()?.into_keys() {
-            if Certificate::has_restricted_address(&self.chain(&owner)?) {
+            if is_wanted(&self.chain(&owner)?) {
                 owners.push(owner);
             }
         }
@@ -347,14 +355,7 @@ impl Directory {
     /// The owners whose certificates need an old root.
     pub fn owners_below_old_root(&self) -> Result<Vec<Principal>, Error> {
         let root = self.root()?;
-        let mut owners = Vec::new();
-        for owner in self.certificates()?.into_keys() {
-            let chain = self.chain(&owner)?;
-            if !chain.iter().any(|it| it.is_signed_by(root.certificate())) {
-                owners.push(owner);
-            }
-        }
-        Ok(owners)
+        self.owners_where(|chain| !chain.iter().any(|link| link.is_signed_by(root.certificate())))
     }
 
     /// Removes the old root from `ca.crt`.

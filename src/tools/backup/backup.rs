@@ -28,8 +28,8 @@ const SPLIT_FORMAT: u32 = 4;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backups that begin in such an interval would have the same name.
 const NAME_INTERVAL: Duration = Duration::from_secs(1);
-/// Names that a new backup tries, and incarnations that a restore tries.
-const ATTEMPTS: u32 = 16;
+/// Names that a new backup or chain tries, and incarnations that a restore tries.
+pub(crate) const ATTEMPTS: u32 = 16;
 /// Of `begin.json` and `backup.json`.
 const MANIFEST_BYTES_MAX: u64 = 4 << 20;
 /// Enough for a shard of 6 TB.
@@ -523,7 +523,7 @@ impl<'a> Backup<'a> {
     }
 }
 
-fn taken(target: &Target, names: &'static str) -> BackupError {
+pub(crate) fn taken(target: &Target, names: &'static str) -> BackupError {
     BackupError::Taken { place: target.place().to_owned(), names, attempts: ATTEMPTS }
 }
 

@@ -30,16 +30,17 @@ use tombolo_proto::v1::{ChangeCursor, ExportChangesResponse};
 
 pub use self::check::{BaseObjects, ObjectSizes};
 use crate::{
-    Backup, BackupError, Begin, Identities, PartReader, PartWriter, StoreError, Target, begun_at,
-    part::PART_BYTES_MAX, store::Object,
+    Backup, BackupError, Begin, Identities, PartReader, PartWriter, StoreError, Target,
+    backup::{ATTEMPTS, taken},
+    begun_at,
+    part::PART_BYTES_MAX,
+    store::Object,
 };
 
 const FORMAT: u32 = 1;
 const PREFIX: &str = "changes-";
 const HEAD: &str = "chain.json";
 const BASE: &str = "base.json";
-/// Names that a new chain tries, one in each second.
-const ATTEMPTS: u32 = 16;
 /// Of the segments that are fetched at once, unless that is only one.
 const BATCH_SEGMENTS_MAX: u64 = 64;
 const BATCH_BYTES_MAX: u64 = 64 << 20;
@@ -195,11 +196,7 @@ impl<'a> Chain<'a> {
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        Err(BackupError::Taken {
-            place: target.place().to_owned(),
-            names: "names",
-            attempts: ATTEMPTS,
-        })
+        Err(taken(target, "names"))
     }
 
     pub fn name(&self) -> &str {

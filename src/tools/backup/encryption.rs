@@ -81,11 +81,8 @@ impl Recipients {
 
 impl fmt::Display for Recipients {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, key) in self.0.iter().enumerate() {
-            let separator = if index == 0 { "" } else { ", " };
-            write!(out, "{separator}{}", shown(key))?;
-        }
-        Ok(())
+        let keys: Vec<String> = self.0.iter().map(|key| shown(key)).collect();
+        out.write_str(&keys.join(", "))
     }
 }
 

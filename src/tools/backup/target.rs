@@ -50,26 +50,17 @@ impl Target {
             Place::Directory(path) => Box::new(Directory::new(path, notes.clone())),
             Place::Bucket(url) => Box::new(Bucket::open(&url, std::env::vars_os(), notes.clone())?),
         };
-        Ok(Self {
-            store,
-            place: place.to_owned(),
-            notes,
-            clock: None,
-            has_damaged_chain: false.into(),
-        })
+        Ok(Self::new(store, place, notes))
+    }
+
+    fn new(store: Box<dyn Store>, place: &str, notes: Notes) -> Self {
+        Self { store, place: place.to_owned(), notes, clock: None, has_damaged_chain: false.into() }
     }
 
     /// A place in memory, for tests.
     #[cfg(test)]
     pub(crate) fn in_memory() -> Self {
-        let store = Box::new(crate::memory::Memory::default());
-        Self {
-            store,
-            place: "memory".to_owned(),
-            notes: Notes::default(),
-            clock: None,
-            has_damaged_chain: false.into(),
-        }
+        Self::new(Box::new(crate::memory::Memory::default()), "memory", Notes::default())
     }
 
     /// Dates new backups by the region's clock, which shows `now`. The clock of this machine may be wrong.

@@ -134,12 +134,16 @@ struct Rival<'a> {
 }
 
 #[derive(Serialize)]
-struct Snapshot {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<&'static str>,
-    /// At the end of a snapshot of all shards: every key has at least this generation, whatever its shard.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    min_generation: Option<u64>,
+#[serde(untagged)]
+enum Snapshot {
+    Started {
+        reason: &'static str,
+    },
+    Completed {
+        /// At the end of a snapshot of all shards: every key has at least this generation, whatever its shard.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        min_generation: Option<u64>,
+    },
 }
 
 /// A change without `op` and `before`, which depend on the previous event of its key.
@@ -327,30 +331,22 @@ impl Encoder {
     pub(crate) fn first_snapshot(&self, generation: u64) -> Event {
         let source =
             Source { shard: None, ..self.source(Place { shard: 0, generation }, None, true) };
-        self.snapshot(
-            "snapshot_started",
-            Snapshot { reason: Some("no_position"), min_generation: None },
-            source,
-        )
+        self.snapshot(Snapshot::Started { reason: "no_position" }, source)
     }
 
     pub(crate) fn snapshot_started(&self, place: Place, reason: &'static str) -> Event {
-        self.snapshot(
-            "snapshot_started",
-            Snapshot { reason: Some(reason), min_generation: None },
-            self.source(place, None, true),
-        )
+        self.snapshot(Snapshot::Started { reason }, self.source(place, None, true))
     }
 
     pub(crate) fn snapshot_completed(&self, place: Place, min_generation: Option<u64>) -> Event {
-        self.snapshot(
-            "snapshot_completed",
-            Snapshot { reason: None, min_generation },
-            self.source(place, None, true),
-        )
+        self.snapshot(Snapshot::Completed { min_generation }, self.source(place, None, true))
     }
 
-    fn snapshot(&self, kind: &'static str, details: Snapshot, source: Source<'_>) -> Event {
+    fn snapshot(&self, details: Snapshot, source: Source<'_>) -> Event {
+        let kind = match details {
+            Snapshot::Started { .. } => "snapshot_started",
+            Snapshot::Completed { .. } => "snapshot_completed",
+        };
         let shard = source.shard.map_or_else(|| "all".to_owned(), |it| it.to_string());
         let id = format!("{shard}/{kind}/{}", source.generation);
         // One key, so that these notices keep their order.

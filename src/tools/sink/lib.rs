@@ -142,6 +142,12 @@ fn option_to_skip(id: &str) -> String {
 
 type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Whether a name has 1 to `bytes_max` letters, digits, `-`, `_` and `.`.
+fn is_plain_name(name: &str, bytes_max: usize) -> bool {
+    (1..=bytes_max).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
 /// Milliseconds since the Unix epoch.
 fn unix_ms(time: SystemTime) -> u64 {
     millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())

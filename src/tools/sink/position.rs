@@ -164,14 +164,8 @@ impl Position {
 
     fn before_snapshots(shards: impl Iterator<Item = u32>, generation: u64) -> Self {
         let shard = Shard { generation, in_snapshot: true, ..Shard::default() };
-        Self {
-            token: String::new(),
-            shards: shards.map(|it| (it, shard.clone())).collect(),
-            skipped: 0,
-            first_generation: Some(generation),
-            topic: None,
-            gap: None,
-        }
+        let shards = shards.map(|id| (id, shard.clone())).collect();
+        Self { shards, first_generation: Some(generation), ..Self::default() }
     }
 
     /// The start of a snapshot that replaces everything up to this position.

@@ -249,10 +249,7 @@ pub(crate) fn tree_of(cluster: &GetClusterResponse) -> ShardTree {
 }
 
 fn check(options: &Options) -> Result<(), &'static str> {
-    let is_name = |name: &str| {
-        (1..=NAME_BYTES_MAX).contains(&name.len())
-            && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it))
-    };
+    let is_name = |name: &str| crate::is_plain_name(name, NAME_BYTES_MAX);
     if !is_name(&options.name) {
         Err("the name of a sink has 1 to 128 letters, digits, `-`, `_` and `.`")
     } else if !options.instance.as_deref().is_none_or(is_name) {

@@ -75,10 +75,7 @@ pub(super) fn check(options: &KafkaOptions) -> Result<(), &'static str> {
             !host.is_empty() && !host.contains(['/', '@', ' ']) && port.parse::<u16>().is_ok()
         })
     };
-    let is_topic = |name: &String| {
-        (1..=TOPIC_BYTES_MAX).contains(&name.len())
-            && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it))
-    };
+    let is_topic = |name: &String| crate::is_plain_name(name, TOPIC_BYTES_MAX);
     let is_exposed = options.tls.is_none()
         && options.sasl.as_ref().is_some_and(|it| it.mechanism == SaslMechanism::Plain)
         && !options.brokers.iter().all(|it| tombolo_net::is_loopback(it));
