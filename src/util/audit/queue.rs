@@ -24,21 +24,15 @@ pub(crate) enum Entry {
 
 #[derive(Default)]
 pub(crate) struct Queue {
-    state: Mutex<State>,
+    state: Mutex<Batch>,
     ready: Condvar,
 }
 
+/// What waits in the queue. The thread takes all of it at once.
 #[derive(Default)]
-struct State {
-    entries: Vec<(SystemTime, Entry)>,
-    has_urgent: bool,
-    lost: u64,
-    is_closed: bool,
-}
-
-/// What the thread takes from the queue at once.
 pub(crate) struct Batch {
     pub(crate) entries: Vec<(SystemTime, Entry)>,
+    has_urgent: bool,
     /// Events that were lost since the previous batch.
     pub(crate) lost: u64,
     /// Whether this is the last batch.
@@ -77,12 +71,8 @@ impl Queue {
                 break;
             }
         }
-        state.has_urgent = false;
-        Batch {
-            entries: std::mem::take(&mut state.entries),
-            lost: std::mem::take(&mut state.lost),
-            is_closed: state.is_closed,
-        }
+        let next = Batch { is_closed: state.is_closed, ..Batch::default() };
+        std::mem::replace(&mut *state, next)
     }
 
     /// Makes the next batch the last one.

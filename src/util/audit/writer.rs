@@ -53,7 +53,7 @@ impl Writer {
     /// Writes until the queue is closed.
     pub(crate) fn run(mut self) {
         loop {
-            let Batch { entries, lost, is_closed } = self.shared.queue.take(INTERVAL);
+            let Batch { entries, lost, is_closed, .. } = self.shared.queue.take(INTERVAL);
             self.lost += lost;
             self.process(entries, is_closed);
             self.log_head(is_closed);

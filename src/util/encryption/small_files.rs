@@ -2,14 +2,13 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
-    io::{self, ErrorKind},
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use parking_lot::Mutex;
-use tombolo_files::Access;
+use tombolo_files::{Access, if_found};
 
 use crate::{DataKeyId, FileKey, HEADER_BYTES, KeyUse, Keyring, TRAILER_BYTES};
 
@@ -69,7 +68,7 @@ impl SmallFiles {
     }
 
     /// # Errors
-    /// [`ErrorKind::InvalidData`] if it cannot be decrypted, or any I/O error.
+    /// [`io::ErrorKind::InvalidData`] if it cannot be decrypted, or any I/O error.
     pub fn read(&self, file: SmallFile) -> io::Result<Vec<u8>> {
         let bytes = fs::read(self.path(file))?;
         let Some(keyring) = &self.keyring else { return Ok(bytes) };
@@ -118,10 +117,7 @@ impl SmallFiles {
 
     /// `None` if the file is missing, damaged or not encrypted.
     fn decrypt(&self, file: SmallFile) -> io::Result<Option<(DataKeyId, Vec<u8>)>> {
-        let bytes = match fs::read(self.path(file)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            bytes => bytes?,
-        };
+        let Some(bytes) = if_found(fs::read(self.path(file)))? else { return Ok(None) };
         let content = self.keyring().and_then(|it| FileKey::decrypt_file(it, &bytes).ok());
         Ok(FileKey::data_key_in(&bytes).zip(content))
     }

@@ -106,10 +106,7 @@ pub fn replace(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
 pub fn replace_own(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
     let mut name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
     name.push(".new");
-    match fs::remove_file(path.with_file_name(&name)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        Ok(()) | Err(_) => {}
-    }
+    if_found(fs::remove_file(path.with_file_name(&name)))?;
     let mut builder = access.builder();
     builder.prefix(&name).rand_bytes(0);
     PreparedFile::with_name(path, content, builder)?.replace()

@@ -6,6 +6,7 @@ use tombolo_proto::v1::{Problem, ProblemSubject};
 
 use crate::{
     code::Code,
+    rules,
     show::{list, show_seconds},
 };
 
@@ -29,11 +30,7 @@ pub fn stuck_commits(
             show_seconds(seconds),
             list("shard", locked)
         );
-        let subject = ProblemSubject {
-            region: region.to_owned(),
-            shard: Some(decider),
-            ..Default::default()
-        };
+        let subject = ProblemSubject { shard: Some(decider), ..rules::region(region) };
         Problem { reporter_region: region.to_owned(), ..Code::CommitsStuck.problem(subject, text) }
     };
     deciders.into_iter().map(describe).collect()

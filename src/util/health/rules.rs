@@ -343,7 +343,7 @@ impl Facts<'_> {
     }
 }
 
-fn region(name: &str) -> ProblemSubject {
+pub(crate) fn region(name: &str) -> ProblemSubject {
     ProblemSubject { region: name.to_owned(), ..ProblemSubject::default() }
 }
 

@@ -1,8 +1,8 @@
 //! The rule for a split of the shards.
 
-use tombolo_proto::v1::{Problem, ProblemSubject, SplitProgress};
+use tombolo_proto::v1::{Problem, SplitProgress};
 
-use crate::{code::Code, show::show_seconds};
+use crate::{code::Code, rules, show::show_seconds};
 
 /// Longer than the restart of a node. The alert `TomboloSplitStalled` has the same limit.
 const IDLE_SECONDS_MAX: f64 = 600.0;
@@ -20,11 +20,8 @@ pub fn stalled_split(progress: &SplitProgress, region: &str) -> Option<Problem> 
         show_seconds(*idle_seconds),
         waiting.map(|it| format!(": {}", it.waits_for)).unwrap_or_default()
     );
-    let subject = ProblemSubject { region: region.to_owned(), ..Default::default() };
-    Some(Problem {
-        reporter_region: region.to_owned(),
-        ..Code::SplitStalled.problem(subject, text)
-    })
+    let problem = Code::SplitStalled.problem(rules::region(region), text);
+    Some(Problem { reporter_region: region.to_owned(), ..problem })
 }
 
 #[cfg(test)]

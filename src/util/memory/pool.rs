@@ -25,6 +25,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Pool(Arc<Shared>);
 
+#[derive(Default)]
 struct Shared {
     capacity: usize,
     used: AtomicUsize,
@@ -39,15 +40,7 @@ struct Shared {
 
 impl Pool {
     pub fn new(capacity: usize) -> Self {
-        Self(Arc::new(Shared {
-            capacity,
-            used: AtomicUsize::new(0),
-            queue: Mutex::new(None),
-            waiters: AtomicUsize::new(0),
-            released: Notify::new(),
-            shortages: AtomicU64::new(0),
-            deliveries: Deliveries::default(),
-        }))
+        Self(Arc::new(Shared { capacity, ..Shared::default() }))
     }
 
     pub fn capacity(&self) -> usize {
