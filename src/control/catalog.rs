@@ -33,7 +33,7 @@ use tombolo_core::{
     policy::{NamespacePolicy, PolicyError, Wanted},
 };
 use tombolo_shard::{
-    Consistency, ShardError, Shards,
+    ShardError, Shards,
     catalog::{Namespaces, shared_number_key},
 };
 use tombolo_tasks::Failure;
@@ -271,8 +271,7 @@ impl CatalogWriter {
         if let Some(id) = id.filter(|_| listed.is_some()) {
             keys.extend(self.dispensable_entries(id)?);
         }
-        let deletion = |key| Operation { key, content: Content::Tombstone, context: None };
-        let mut operations: Vec<_> = keys.into_iter().map(deletion).collect();
+        let mut operations: Vec<_> = keys.into_iter().map(delete).collect();
         operations.extend(self.request_proofs(name));
         let catalog = self.shards.catalog().current();
         let shared = catalog.named(name).filter(|it| catalog.shared_number(it).is_some());
@@ -427,7 +426,7 @@ impl CatalogWriter {
     ) -> Result<Option<Entry>, ShardError> {
         let shard = self.shards.catalog_shard();
         // Fails unless this node is the leader.
-        shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline).await?;
+        shard.await_committed(deadline).await?;
         let record = shard.record(NamespaceId::CATALOG, key).await?;
         let now = shard.clock().now();
         let live = record.as_ref().and_then(|record| record.live_at(now).next());
@@ -454,6 +453,10 @@ fn check_room(catalog: &Namespaces, name: &str) -> Result<(), CatalogError> {
 
 fn put(key: Bytes, data: Bytes) -> Operation {
     Operation { key, content: Content::value(data), context: None }
+}
+
+fn delete(key: Bytes) -> Operation {
+    Operation { key, content: Content::Tombstone, context: None }
 }
 
 /// Checks that a key still has the entry that was read.

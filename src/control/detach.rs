@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tombolo_core::{
-    MemberState, NamespaceId, Rule,
+    MemberState, Rule,
     access::{Token, TokenId},
     catalog::Namespace,
     members::Decision,
     policy::{Author, EpochKind, FailoverMode},
 };
-use tombolo_shard::Consistency;
 
 use crate::{AccessError, CatalogError, Control, PolicyChange};
 
@@ -38,7 +37,7 @@ impl Control {
         if others.is_empty() || !shard.is_leader() {
             return Ok(has_started && others.is_empty());
         }
-        shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline()).await?;
+        shard.await_committed(deadline()).await?;
         for region in &others {
             self.catalog.decide(&region.name, &Decision::Fence, deadline()).await?;
         }

@@ -18,13 +18,13 @@ use std::{
 use parking_lot::RwLock;
 use tokio::time::Instant;
 use tombolo_core::{
-    NamespaceId, NodeId,
+    NodeId,
     allocator::with_first_hosts,
     command::ChangeRoster,
     level::OLDEST,
     roster::{Addresses, Roster, RosterError, RosterNode},
 };
-use tombolo_shard::{Consistency, ShardError, Shards, catalog::Node};
+use tombolo_shard::{ShardError, Shards, catalog::Node};
 use tombolo_tasks::Failure;
 
 pub use self::facts::{OtherNodes, ShardFacts, Unanswered};
@@ -90,8 +90,7 @@ impl Placement {
     ) -> Result<T, NodesError> {
         let shard = self.shards.catalog_shard();
         for _ in 0..ATTEMPTS {
-            let latest = Consistency::Linearizable;
-            shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await?;
+            shard.await_committed(deadline).await?;
             let present = self.shards.applied_roster();
             let (result, next) = change(&present)?;
             let Some(next) = next else { return Ok(result) };

@@ -163,15 +163,18 @@ impl Supervisor {
     }
 
     async fn discard(&self, shard: &Shard) -> io::Result<()> {
-        let (id, store) = (shard.id(), self.store.clone());
+        let id = shard.id();
         tombolo_log::warn!(shard = %id, "discarding outdated data to make room for a smaller copy");
         self.shards.close(id).await;
         self.consensus.close(id).await;
         self.consensus.purge_applied(shard.group()).await?;
-        tombolo_tasks::blocking(move || store.drop_shard(id))
-            .await
-            .map(drop)
-            .map_err(io::Error::other)
+        self.delete_data(id).await
+    }
+
+    async fn delete_data(&self, id: ShardId) -> io::Result<()> {
+        let store = self.store.clone();
+        let dropped = tombolo_tasks::blocking(move || store.drop_shard(id)).await;
+        dropped.map(drop).map_err(io::Error::other)
     }
 
     fn is_unassigned(&self, id: ShardId) -> bool {
@@ -245,8 +248,7 @@ impl Supervisor {
     ) -> io::Result<()> {
         self.begin(DropStep::DeleteData).await;
         tombolo_log::info!(shard = %id, leader = %answer.leader, "a replica has moved: deleting its data");
-        let store = self.store.clone();
-        tombolo_tasks::blocking(move || store.drop_shard(id)).await.map_err(io::Error::other)?;
+        self.delete_data(id).await?;
         self.begin(DropStep::DropLog).await;
         tombolo_log::info!(shard = %id, "a replica has moved: deleting its log entries");
         while !self.consensus.drop_log(id, &answer).await? {
@@ -283,8 +285,7 @@ impl Supervisor {
             return Err(io::Error::other(StartError::Stopping));
         }
         // This also flushes the roster.
-        let store = self.store.clone();
-        tombolo_tasks::blocking(move || store.drop_shard(id)).await.map_err(io::Error::other)?;
+        self.delete_data(id).await?;
         self.consensus.drop_whole_log(id).await?;
         tombolo_log::info!(shard = %id, "dropped a shard that has split");
         Ok(())

@@ -66,12 +66,6 @@ impl LinkChannels {
     }
 }
 
-impl std::fmt::Debug for LinkChannels {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("LinkChannels").finish_non_exhaustive()
-    }
-}
-
 /// A server with the transport settings of the link port. It is the caller that must notice a dead connection soon.
 pub fn link_server() -> Server {
     tombolo_net::server()

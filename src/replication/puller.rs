@@ -35,7 +35,7 @@ use tombolo_control::Control;
 use tombolo_core::{
     Actor, NamespaceId, catalog::Namespace, command::LinkSetting, policy::Schedule,
 };
-use tombolo_shard::{Consistency, DirtyNamespaces, Shard, ShardError, catalog::Region};
+use tombolo_shard::{DirtyNamespaces, Shard, ShardError, catalog::Region};
 use tombolo_tasks::{Failure, RateLimiter};
 use tombolo_trace::Tracer;
 use tonic::Status;
@@ -339,9 +339,7 @@ impl Puller {
         }
         let mut opening = Box::pin(async {
             // A new leader may not have applied yet all changes that its region has acknowledged.
-            let deadline = Instant::now() + CONNECT_TIMEOUT;
-            let ready =
-                self.shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline);
+            let ready = self.shard.await_committed(Instant::now() + CONNECT_TIMEOUT);
             ready.await.map_err(|error| broken(format!("not ready to pull: {error}")))?;
             self.open(address).await
         });

@@ -129,12 +129,8 @@ pub(crate) fn record_state(shard: &Shard, peer: RegionId, state: &pb::LinkSplit)
 
 /// A peer's decision, if it is signed and valid.
 pub(crate) fn decision_in(topology: &Topology, state: &pb::LinkSplit) -> Option<SplitDecision> {
-    let (key, tree) = (&topology.key, topology.tree());
-    let fixed = |_| decode_split(key, &state.decision).map(|it| SplitDecision::fixed_at(tree, it));
-    decode_whole_split(key, tree, &state.whole_decision)
-        .or_else(fixed)
-        .ok()
-        .filter(SplitDecision::is_valid)
+    let decision = decode_whole_split(&topology.key, topology.tree(), &state.whole_decision);
+    decision.ok().filter(SplitDecision::is_valid)
 }
 
 /// Hands a peer's decision to [`adopt_decisions`], if it is new and valid.

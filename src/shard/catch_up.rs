@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 impl Shard {
     /// Whether this replica has had everything that was committed before it was opened.
     pub fn has_caught_up(&self) -> bool {
-        self.inner.has_caught_up.load(Ordering::Acquire)
+        self.inner.state.has_caught_up.load(Ordering::Acquire)
     }
 }
 
@@ -32,10 +32,10 @@ impl Shards {
     }
 
     /// Notes when the node and each replica have caught up, until `shutdown` fires.
-    pub async fn catch_up(&self, shutdown: CancellationToken) {
+    pub async fn catch_up(self, shutdown: CancellationToken) {
         let replicas = self.in_each_replica(|shard| async move {
             shard.group().catch_up().await;
-            shard.inner.has_caught_up.store(true, Ordering::Release);
+            shard.inner.state.has_caught_up.store(true, Ordering::Release);
         });
         let node = async {
             while !self.have_hosted_caught_up() {

@@ -133,7 +133,7 @@ pub struct Commits<'a> {
 
 impl Shard {
     pub fn commits(&self) -> Commits<'_> {
-        Commits { shard: self, queue: &self.inner.queue }
+        Commits { shard: self, queue: &self.inner.state.queue }
     }
 }
 

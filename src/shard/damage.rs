@@ -70,7 +70,7 @@ impl Shard {
     /// it continues in the background while this node leads. A mismatch becomes a finding.
     pub async fn has_read(&self, namespace: NamespaceId, id: u64) -> bool {
         let mut reading = {
-            let mut readings = self.inner.readings.lock();
+            let mut readings = self.inner.state.readings.lock();
             match readings.get(&namespace).map(|(last, it)| (*last, it.has_changed().is_ok(), it)) {
                 Some((last, true, _)) if last != id => return false,
                 Some((last, is_running, it)) if last == id && (is_running || *it.borrow()) => {

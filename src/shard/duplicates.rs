@@ -45,11 +45,11 @@ impl Shard {
 
     /// Makes the next cleanup search for additions to reverse.
     pub fn expect_duplicates(&self) {
-        self.inner.expects_duplicates.store(true, Ordering::Release);
+        self.inner.state.expects_duplicates.store(true, Ordering::Release);
     }
 
     /// Whether that search is due. The caller makes it.
     pub fn take_expected_duplicates(&self) -> bool {
-        self.inner.expects_duplicates.swap(false, Ordering::AcqRel)
+        self.inner.state.expects_duplicates.swap(false, Ordering::AcqRel)
     }
 }

@@ -110,16 +110,12 @@ pub enum ShardError {
 
 impl From<StorageError> for ShardError {
     fn from(error: StorageError) -> Self {
-        if let StorageError::Dropped { shard } = error {
-            return Self::NotLeader { shard, leader: None };
+        match error {
+            StorageError::Dropped { shard } => Self::NotLeader { shard, leader: None },
+            StorageError::Sealed { shard } => Self::Split { shard },
+            StorageError::RecordsLost { shard } => Self::RecordsLost { shard },
+            error => Self::Storage(error),
         }
-        if let StorageError::Sealed { shard } = error {
-            return Self::Split { shard };
-        }
-        if let StorageError::RecordsLost { shard } = error {
-            return Self::RecordsLost { shard };
-        }
-        Self::Storage(error)
     }
 }
 

@@ -76,14 +76,14 @@ impl Shard {
     pub fn mark_in_place(&self, namespace: NamespaceId) {
         let (actor, now) = (self.actor(), self.clock().now());
         let next_seq = self.frontier(namespace).get(actor) + 1;
-        self.inner.in_place.lock().add((namespace, actor), next_seq, now);
+        self.inner.state.in_place.lock().add((namespace, actor), next_seq, now);
     }
 
     /// When this region made its write with this sequence number and timestamp, as far as this node
     /// knows. That is later than the timestamp if it was a write in place.
     pub fn made_at(&self, namespace: NamespaceId, seq: u64, timestamp: HybridTime) -> HybridTime {
         let log = (namespace, self.actor());
-        let marked = self.inner.in_place.lock().time_of(log, seq);
+        let marked = self.inner.state.in_place.lock().time_of(log, seq);
         marked.map_or(timestamp, |time| time.max(timestamp))
     }
 }

@@ -13,7 +13,7 @@ use crate::{Commits, error::ShardError};
 impl Commits<'_> {
     /// See [`tombolo_core::commit::LostWrites::compare`].
     pub fn look_for_lost_writes(self, handshake: &Handshake, peer_serves: bool) {
-        self.shard.inner.lost_writes.lock().compare(handshake, peer_serves);
+        self.shard.inner.state.lost_writes.lock().compare(handshake, peer_serves);
     }
 
     /// Makes a `Finish` drop its part, if that may have taken effect before. Fails while this is unknown.
@@ -30,7 +30,7 @@ impl Commits<'_> {
         let (region, others) =
             (self.shard.topology().region, self.shard.holders().known_regions(&members));
         let has_lost =
-            self.shard.inner.lost_writes.lock().exist_in(namespace, region, &members, others);
+            self.shard.inner.state.lost_writes.lock().exist_in(namespace, region, &members, others);
         if has_lost.ok_or(ShardError::NotActive { shard: self.shard.id(), member })? {
             tracing::warn!(
                 shard = %self.shard.id(),

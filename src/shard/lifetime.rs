@@ -58,7 +58,7 @@ impl Shard {
     /// # Errors
     /// [`ShardError::NotLeader`], or [`ShardError::Split`].
     pub fn check_open(&self) -> Result<(), ShardError> {
-        if self.inner.lifetime.is_open() { Ok(()) } else { Err(self.closed_error()) }
+        if self.inner.state.lifetime.is_open() { Ok(()) } else { Err(self.closed_error()) }
     }
 
     fn closed_error(&self) -> ShardError {
@@ -67,13 +67,13 @@ impl Shard {
 
     /// Waits until this replica begins to close. Cancellation safe.
     pub async fn closed(&self) {
-        self.inner.lifetime.closing.cancelled().await;
+        self.inner.state.lifetime.closing.cancelled().await;
     }
 
     /// Waits until this replica gets no more entries. Returns the error for a request that needs some.
     /// Cancellation safe.
     pub async fn out_of_entries(&self) -> ShardError {
-        self.inner.lifetime.last_entry.cancelled().await;
+        self.inner.state.lifetime.last_entry.cancelled().await;
         self.closed_error()
     }
 
@@ -83,7 +83,7 @@ impl Shard {
     /// # Errors
     /// As [`check_open`](Self::check_open).
     pub async fn while_open<T>(&self, work: impl Future<Output = T>) -> Result<T, ShardError> {
-        self.inner.lifetime.run(work).await.ok_or_else(|| self.closed_error())
+        self.inner.state.lifetime.run(work).await.ok_or_else(|| self.closed_error())
     }
 
     /// As [`while_open`](Self::while_open), for a task of its own.
@@ -94,7 +94,7 @@ impl Shard {
         // Each async function that passes a future on has room for a copy of it.
         let (shard, work) = (self.clone(), Box::pin(work));
         async move {
-            shard.inner.lifetime.run(work).await;
+            shard.inner.state.lifetime.run(work).await;
         }
     }
 
@@ -111,7 +111,7 @@ impl Shard {
 impl Shards {
     /// Sends the requests that wait for entries to other nodes, because the groups have stopped.
     pub fn end_waits_for_entries(&self) {
-        self.local_replicas().for_each(|it| it.inner.lifetime.last_entry.cancel());
+        self.local_replicas().for_each(|it| it.inner.state.lifetime.last_entry.cancel());
     }
 
     /// Runs `work` once for every present and future replica, [while it is open](Shard::while_open), in

@@ -58,7 +58,7 @@ impl Shard {
         let is_in_force = |it: &&Sibling| {
             let is_live = it.content.live_at(now).is_some();
             Term::of(it).map_or(is_live, |term| {
-                !self.inner.lock_terms.has_ended((namespace, it.dot), term)
+                !self.inner.state.lock_terms.has_ended((namespace, it.dot), term)
                     || (is_live && !term.is_stated)
             })
         };
@@ -68,7 +68,7 @@ impl Shard {
 
     /// Forgets the terms of a record that was replaced.
     pub fn forget_lock(&self, namespace: NamespaceId, record: &Record) {
-        let mut ends = self.inner.lock_terms.0.lock();
+        let mut ends = self.inner.state.lock_terms.0.lock();
         for sibling in record.siblings() {
             ends.by_write.remove(&(namespace, sibling.dot));
         }
@@ -109,6 +109,6 @@ impl Shard {
         }
         let record = self.store().record(namespace, key)?.unwrap_or_default();
         let term = record.siblings().iter().find(|it| it.dot == dot).and_then(Term::of);
-        Ok(term.is_none_or(|term| self.inner.lock_terms.has_ended((namespace, dot), term)))
+        Ok(term.is_none_or(|term| self.inner.state.lock_terms.has_ended((namespace, dot), term)))
     }
 }

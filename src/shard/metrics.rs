@@ -145,20 +145,13 @@ impl Shards {
                 })
             })
         });
-        let now_ms = self.clock().now().physical_ms();
-        let oldest_ms = oldest.map(HybridTime::physical_ms).min().unwrap_or(now_ms);
-        Duration::from_millis(now_ms.saturating_sub(oldest_ms))
+        oldest.min().map_or(Duration::ZERO, |time| self.clock().age_of(time))
     }
 
     /// The seconds since a time in the reports on this region's backups.
     fn backup_age(&self, time: impl FnOnce(RegionBackups) -> Option<HybridTime>) -> Option<f64> {
         let time = time(self.catalog().backups_of(&self.topology().local_name())?)?;
-        Some(self.seconds_since(time))
-    }
-
-    fn seconds_since(&self, time: HybridTime) -> f64 {
-        let now_ms = self.clock().now().physical_ms();
-        Duration::from_millis(now_ms.saturating_sub(time.physical_ms())).as_secs_f64()
+        Some(self.clock().age_of(time).as_secs_f64())
     }
 
     /// A namespace that only some regions hold is not in the backups of the others.
@@ -173,12 +166,12 @@ impl Shards {
             let holders = listed.policy.version.settings.regions.as_ref()?;
             let last =
                 holders.iter().copied().filter_map(last_backup).fold(namespace.created, Ord::max);
-            Some(([&namespace.name], self.seconds_since(last)))
+            Some(([&namespace.name], self.clock().age_of(last)))
         });
         out.each(["namespace"], rows).gauge(
             "tombolo_backup_namespace_age_seconds",
             "For a namespace that only some regions hold: time since the last complete backup of one of them began, or else since its creation",
-            |age| *age,
+            Duration::as_secs_f64,
         )?;
         Ok(())
     }

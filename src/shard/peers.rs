@@ -55,13 +55,11 @@ impl Coverage {
         let mut coverage = Self::default();
         for (region, actor) in regions {
             let frontier = actor.and_then(|actor| frontiers?.get(&actor));
-            match frontier.map(|frontier| needed.events_beyond(frontier)) {
-                Some(0) => {
-                    coverage.applied.insert(region);
-                }
-                missing => {
-                    coverage.lagging.insert(region, missing);
-                }
+            let missing = frontier.map(|frontier| needed.events_beyond(frontier));
+            if missing == Some(0) {
+                coverage.applied.insert(region);
+            } else {
+                coverage.lagging.insert(region, missing);
             }
         }
         coverage
@@ -118,12 +116,11 @@ impl PeerRegions<'_> {
     /// What a region is known to have applied, also from before this node led the shard.
     pub fn confirmed(self, namespace: NamespaceId, region: Actor) -> Option<VersionVector> {
         let recorded = self.shard.store().confirmed(namespace, region);
-        self.shard.peers().acknowledged(namespace, region).into_iter().chain(recorded).reduce(
-            |mut all, it| {
-                all.join(&it);
-                all
-            },
-        )
+        let Some(mut confirmed) = self.shard.peers().acknowledged(namespace, region) else {
+            return recorded;
+        };
+        confirmed.join(&recorded.unwrap_or_default());
+        Some(confirmed)
     }
 
     /// Records new acknowledgements in the log. Only on the leader.

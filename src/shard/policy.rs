@@ -244,7 +244,7 @@ impl ShardPolicies<'_> {
     pub fn send_at_once(self, namespace: NamespaceId) {
         if self.shard.store().policy(namespace).is_some() {
             let frontier = self.shard.frontier(namespace);
-            self.shard.inner.urgent.send_if_modified(|urgent| {
+            self.shard.inner.state.urgent.send_if_modified(|urgent| {
                 urgent.insert(namespace, frontier.clone()).is_none_or(|old| old != frontier)
             });
         }
@@ -252,7 +252,7 @@ impl ShardPolicies<'_> {
 
     /// Watches the changes that [`send_at_once`](Self::send_at_once) has asked for.
     pub fn watch_urgent(self) -> watch::Receiver<Urgent> {
-        self.shard.inner.urgent.subscribe()
+        self.shard.inner.state.urgent.subscribe()
     }
 
     /// The last failover of each region: its epoch, and the writes that the region had when it opened.

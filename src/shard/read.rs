@@ -67,7 +67,7 @@ impl Shard {
             }
             Consistency::Linearizable => self.barrier(deadline).await,
             Consistency::MaxStaleness(age) => {
-                if self.inner.fresh_as_of.lock().is_some_and(|at| at.elapsed() <= *age) {
+                if self.inner.state.fresh_as_of.lock().is_some_and(|at| at.elapsed() <= *age) {
                     Ok(self.applied_revision())
                 } else {
                     self.barrier(deadline).await
@@ -85,10 +85,18 @@ impl Shard {
         self.check_unsealed(namespace).and(revision)
     }
 
+    /// Waits until this replica has applied all that its group has committed. Also works after the seal.
+    ///
+    /// # Errors
+    /// See [`prepare_read`](Self::prepare_read).
+    pub async fn await_committed(&self, deadline: Instant) -> Result<Revision, ShardError> {
+        self.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline).await
+    }
+
     /// Records that this replica has applied everything that was acknowledged in this region before
     /// `time`.
     pub fn record_fresh(&self, time: Instant) {
-        let mut fresh_as_of = self.inner.fresh_as_of.lock();
+        let mut fresh_as_of = self.inner.state.fresh_as_of.lock();
         *fresh_as_of = (*fresh_as_of).max(Some(time));
     }
 

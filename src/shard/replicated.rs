@@ -33,8 +33,7 @@ impl Holders<'_> {
         let mut leadership = self.shard.inner.group.leadership();
         self.shard.policies().send_at_once(namespace);
         let others = || self.other_holders(namespace);
-        let covered =
-            self.shard.inner.peers.wait_covered(namespace, needed, count, others, deadline);
+        let covered = self.shard.peers().wait_covered(namespace, needed, count, others, deadline);
         tokio::select! {
             biased;
             change = leadership.wait_for(|it| !it.is_leader) => {
@@ -51,12 +50,9 @@ impl Holders<'_> {
     async fn mark_overdue(self, namespace: NamespaceId) -> Infallible {
         loop {
             tokio::time::sleep(OVERDUE_AFTER).await;
+            let until = Instant::now() + 2 * OVERDUE_AFTER;
             for (region, _) in self.other_holders(namespace) {
-                self.shard.policies().send_at_once_to(
-                    namespace,
-                    region,
-                    Instant::now() + 2 * OVERDUE_AFTER,
-                );
+                self.shard.policies().send_at_once_to(namespace, region, until);
             }
         }
     }

@@ -36,7 +36,7 @@ pub(crate) struct ImportLock(tokio::sync::Mutex<()>);
 
 impl Shard {
     pub fn restore(&self) -> Restore<'_> {
-        Restore { shard: self, imports: &self.inner.imports }
+        Restore { shard: self, imports: &self.inner.state.imports }
     }
 }
 

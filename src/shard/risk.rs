@@ -55,7 +55,7 @@ pub struct WritesAtRisk<'a> {
 
 impl Shard {
     pub fn risk(&self) -> WritesAtRisk<'_> {
-        WritesAtRisk { shard: self, lag_checks: &self.inner.lag_checks }
+        WritesAtRisk { shard: self, lag_checks: &self.inner.state.lag_checks }
     }
 }
 
@@ -197,11 +197,10 @@ impl WritesAtRisk<'_> {
         for peer in peers.iter().filter(|peer| self.shard.holders().include(namespace, peer.id)) {
             let (actor, counts) =
                 (self.shard.actor_of(peer.id), peer.member().state != MemberState::Regressed);
-            self.shard
-                .peer_regions()
-                .confirmed(namespace, actor)
-                .filter(|_| counts)
-                .inspect(|it| by_any.join(it));
+            if counts && let Some(confirmed) = self.shard.peer_regions().confirmed(namespace, actor)
+            {
+                by_any.join(&confirmed);
+            }
             if !counts || self.shard.peers().acknowledged(namespace, actor).is_none() {
                 silent.push(peer.id);
             }

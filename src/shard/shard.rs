@@ -61,9 +61,16 @@ pub(crate) struct Inner {
     pub(crate) headroom: Arc<Headroom>,
     pub(crate) topology: Arc<Topology>,
     pub(crate) timings: Arc<Timings>,
+    pub(crate) started_at: Instant,
+    traces: WriteTraces,
+    pub(crate) state: ReplicaState,
+}
+
+/// What a replica keeps only in memory. It is empty when the replica opens.
+#[derive(Default)]
+pub(crate) struct ReplicaState {
     pub(crate) peers: PeerFrontiers,
     pub(crate) trust: TrustState,
-    pub(crate) started_at: Instant,
     pub(crate) lifetime: Lifetime,
     /// See [`Shard::has_caught_up`].
     pub(crate) has_caught_up: AtomicBool,
@@ -91,7 +98,6 @@ pub(crate) struct Inner {
     /// See [`ShardPolicies::send_at_once`](crate::ShardPolicies::send_at_once).
     pub(crate) urgent: watch::Sender<Urgent>,
     pub(crate) waits: Waits,
-    traces: WriteTraces,
     pub(crate) large_writes: LargeWriteLimiter,
 }
 
@@ -114,30 +120,9 @@ impl Shard {
             headroom,
             topology,
             timings,
-            peers: PeerFrontiers::default(),
-            trust: TrustState::default(),
             started_at: Instant::now(),
-            lifetime: Lifetime::default(),
-            has_caught_up: AtomicBool::new(false),
-            is_prepared: AtomicBool::new(false),
-            fresh_as_of: Mutex::new(None),
-            last_write_ms: AtomicU64::new(0),
-            expects_duplicates: AtomicBool::new(false),
-            kept_results: KeptResults::default(),
-            imports: ImportLock::default(),
-            readings: Readings::default(),
-            in_place: Mutex::default(),
-            deletions_ahead: Default::default(),
-            lag_checks: Mutex::default(),
-            leases: LeaseState::default(),
-            lock_terms: LockTerms::default(),
-            queue: Queue::default(),
-            write_pause: WritePause::default(),
-            lost_writes: Mutex::default(),
-            urgent: watch::Sender::default(),
-            waits: Waits::default(),
             traces,
-            large_writes: LargeWriteLimiter::default(),
+            state: ReplicaState::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -150,9 +135,10 @@ impl Shard {
 
     /// Takes over what only the memory of this node knows about the writes of a sealed parent.
     pub(crate) fn inherit(&self, parent: &Self) {
-        self.inner.lock_terms.inherit(&parent.inner.lock_terms);
-        *self.inner.in_place.lock() = parent.inner.in_place.lock().clone();
-        *self.inner.deletions_ahead.write() = parent.inner.deletions_ahead.read().clone();
+        self.inner.state.lock_terms.inherit(&parent.inner.state.lock_terms);
+        *self.inner.state.in_place.lock() = parent.inner.state.in_place.lock().clone();
+        *self.inner.state.deletions_ahead.write() =
+            parent.inner.state.deletions_ahead.read().clone();
         self.expect_duplicates();
     }
 
@@ -180,7 +166,7 @@ impl Shard {
 
     /// The events that other regions have applied. Only meaningful on the leader.
     pub fn peers(&self) -> &PeerFrontiers {
-        &self.inner.peers
+        &self.inner.state.peers
     }
 
     /// The traces of recent writes. Only the leader has them.
@@ -270,12 +256,12 @@ impl Shard {
 
     /// Records that a client has written.
     pub(crate) fn record_write(&self) {
-        self.inner.last_write_ms.store(self.age_ms() + 1, Ordering::Relaxed);
+        self.inner.state.last_write_ms.store(self.age_ms() + 1, Ordering::Relaxed);
     }
 
     /// Whether a client has written within the last `span`. Background work should then wait.
     pub fn wrote_within(&self, span: Duration) -> bool {
-        let last = self.inner.last_write_ms.load(Ordering::Relaxed);
+        let last = self.inner.state.last_write_ms.load(Ordering::Relaxed);
         last > 0 && u128::from(self.age_ms() + 1 - last) <= span.as_millis()
     }
 
@@ -289,7 +275,7 @@ impl Shard {
     }
 
     pub fn kept_results(&self) -> &KeptResults {
-        &self.inner.kept_results
+        &self.inner.state.kept_results
     }
 
     /// Fails if a part of `needed` was lost, so that it will never be applied.

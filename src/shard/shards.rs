@@ -150,7 +150,7 @@ impl Shards {
     pub async fn close(&self, id: ShardId) {
         let Ok(shard) = self.replica(id) else { return };
         self.replicas.send_modify(|all| drop(all.remove(&id)));
-        shard.inner.lifetime.close().await;
+        shard.inner.state.lifetime.close().await;
         self.share_membership();
     }
 

@@ -16,11 +16,11 @@ impl Shard {
 
     /// On the leader: whether only other regions can still delay the seal.
     pub fn is_prepared(&self) -> bool {
-        self.inner.is_prepared.load(Ordering::Relaxed) || self.is_sealed()
+        self.inner.state.is_prepared.load(Ordering::Relaxed) || self.is_sealed()
     }
 
     pub fn set_prepared(&self, is_prepared: bool) {
-        self.inner.is_prepared.store(is_prepared, Ordering::Relaxed);
+        self.inner.state.is_prepared.store(is_prepared, Ordering::Relaxed);
     }
 
     /// Waits until this replica has applied a seal. Cancellation safe.

@@ -13,17 +13,16 @@ pub const STUCK_AGE: Duration = Duration::from_secs(10);
 impl Commits<'_> {
     /// For each shard that stuck parts of this one wait for, the age of the oldest.
     pub fn stuck(self) -> BTreeMap<ShardId, Duration> {
-        let (map, now_ms) =
-            (self.shard.topology().splits.map(), self.shard.clock().now().physical_ms());
+        let map = self.shard.topology().splits.map();
         let mut oldest = BTreeMap::<ShardId, Duration>::new();
         // Parts that are left over wait for the recovery of the region, which the status reports.
         let (parts, own) = (self.shard.store().parts(), self.shard.own_member());
         let is_waiting =
             |prepared: &&Prepared| own.state == MemberState::Active || !prepared.is_left_over(own);
         for prepared in parts.iter().map(|(_, prepared)| prepared).filter(is_waiting) {
-            let age = now_ms.saturating_sub(prepared.part.checked_at.physical_ms());
+            let age = self.shard.clock().age_of(prepared.part.checked_at);
             let known = oldest.entry(map.shard_of_hash(prepared.decider)).or_default();
-            *known = Duration::from_millis(age).max(*known);
+            *known = age.max(*known);
         }
         oldest.retain(|_, age| STUCK_AGE <= *age);
         oldest

@@ -110,8 +110,7 @@ impl LoneNode {
         );
         let shards = Shards::new(shard.clone(), Vec::new(), tasks.clone());
         let shutdown = CancellationToken::new();
-        let (follower, stop) = (shards.clone(), shutdown.clone());
-        tasks.spawn("catch-up", async move { follower.catch_up(stop).await });
+        tasks.spawn("catch-up", shards.clone().catch_up(shutdown.clone()));
         tasks.spawn("sizes", shards.clone().measure_sizes(shutdown.clone()));
         shards.caught_up().await;
         shards.set_start_check(&shard, StartCheck::Done);

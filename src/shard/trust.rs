@@ -80,7 +80,7 @@ pub struct Trust<'a> {
 
 impl Shard {
     pub fn trust(&self) -> Trust<'_> {
-        Trust { shard: self, state: &self.inner.trust }
+        Trust { shard: self, state: &self.inner.state.trust }
     }
 
     /// This region's membership. It is regressed if that of any shard is.
@@ -248,7 +248,7 @@ impl Shards {
             // Those who wait must find what the check has found.
             self.share_membership();
         }
-        let (_serialized, state) = (self.sharing.lock(), &shard.inner.trust.check);
+        let (_serialized, state) = (self.sharing.lock(), &shard.inner.state.trust.check);
         if *state.borrow() != StartCheck::Done {
             state.send_replace(check);
             shard.trust().heed(shard.trust().newest_member());
@@ -258,7 +258,7 @@ impl Shards {
     /// Takes this region's membership in a shard from another node. An old report does no harm, because
     /// memberships only advance.
     pub fn learn_member(&self, member: Member) {
-        let mut reported = self.catalog_shard().inner.trust.reported.lock();
+        let mut reported = self.catalog_shard().inner.state.trust.reported.lock();
         let newest = Member::foremost(reported.iter().copied().chain([member]));
         let is_news = std::mem::replace(&mut *reported, newest) != newest;
         drop(reported);
@@ -284,13 +284,13 @@ impl Shards {
 
     /// Notifies when the membership of this region may have changed in any replica.
     pub fn watch_own_member(&self) -> watch::Receiver<Member> {
-        self.catalog_shard().inner.trust.newest.subscribe()
+        self.catalog_shard().inner.state.trust.newest.subscribe()
     }
 
     /// Tells each replica the newest membership among all shards.
     pub(crate) fn share_membership(&self) {
         let _serialized = self.sharing.lock();
-        let reported = *self.catalog_shard().inner.trust.reported.lock();
+        let reported = *self.catalog_shard().inner.state.trust.reported.lock();
         let recorded = self.local_replicas().map(|it| it.recorded_member());
         let newest = Member::foremost(recorded.chain(reported)).unwrap_or_default();
         self.local_replicas().for_each(|shard| shard.trust().heed(newest));
@@ -325,7 +325,8 @@ impl Shards {
 }
 
 async fn record_regression(tasks: &Tasks, shard: Shard) {
-    let mut worker = tasks.worker("regression").waking_on(shard.inner.trust.newest.subscribe());
+    let mut worker =
+        tasks.worker("regression").waking_on(shard.inner.state.trust.newest.subscribe());
     while let Some(mut pass) = worker.next_pass().await {
         let recorded = shard.recorded_member();
         let member = recorded.beside(shard.trust().newest_member());

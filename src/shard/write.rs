@@ -14,9 +14,8 @@ use tombolo_core::{
     catalog::Namespace,
     clock_guard::ClockState,
     command::{
-        Advance, AdvanceOutcome, HasOutcome, Ingest, IngestOutcome, LinkSetting, Merge,
-        MergeOutcome, Rejection, RemoveReviewed, SourceRejected, Stage, StartOver, StopReason,
-        Write, WriteOutcome,
+        HasOutcome, Ingest, IngestOutcome, LinkSetting, Merge, MergeOutcome, Rejection,
+        RemoveReviewed, SourceRejected, Stage, StartOver, StopReason, Write, WriteOutcome,
     },
     repair::{RecordDiff, SiblingDiff},
     retention::change_only_removes,
@@ -105,7 +104,7 @@ impl Shard {
             } else {
                 write.to_command_bytes(actor, time)
             };
-            let (limiter, size) = (&self.inner.large_writes, bytes.len());
+            let (limiter, size) = (&self.inner.state.large_writes, bytes.len());
             let Some(permit) = awaited_permit.take().or_else(|| limiter.try_take(size)) else {
                 drop(bytes);
                 awaited_permit = Some(self.wait_for_permit(size, start_by(deadline)).await?);
@@ -160,7 +159,7 @@ impl Shard {
         bytes: usize,
         until: Instant,
     ) -> Result<Permit<'_>, ShardError> {
-        let limiter = &self.inner.large_writes;
+        let limiter = &self.inner.state.large_writes;
         if let Some(permit) = limiter.try_take(bytes) {
             return Ok(permit);
         }
@@ -214,7 +213,7 @@ impl Shard {
     ) -> Result<WriteReply, ShardError> {
         loop {
             let bytes = write.to_command_bytes(actor, time);
-            let proposed = match self.propose_decodable(bytes, deadline).await {
+            let proposed = match self.propose_by(bytes, None, deadline).await {
                 Ok((Outcome::Locked, _))
                     if self.commits().wait_for_keys(write, deadline).await.is_ok() =>
                 {
@@ -365,19 +364,6 @@ impl Shard {
             SiblingDiff::Known(_) => None,
         }));
         Ok(())
-    }
-
-    /// Completes a repair: advances the frontier to that of the source's snapshot. All missing
-    /// records must be staged.
-    ///
-    /// # Errors
-    /// See [`ShardError`]. Safe to repeat.
-    pub async fn advance(
-        &self,
-        advance: Advance,
-        deadline: Instant,
-    ) -> Result<AdvanceOutcome, ShardError> {
-        self.execute_from_source(advance, deadline).await
     }
 
     /// Waits until the shard's leader has merged all staged records of a namespace.
@@ -545,7 +531,10 @@ impl Shard {
     }
 
     /// Proposes a command with data of another region.
-    async fn execute_from_source<C, T>(
+    ///
+    /// # Errors
+    /// See [`ShardError`].
+    pub async fn execute_from_source<C, T>(
         &self,
         command: C,
         deadline: Instant,
@@ -614,7 +603,7 @@ impl Shard {
         }
         let bytes = command.to_bytes();
         self.check_decodable(&bytes)?;
-        self.propose_decodable(bytes, deadline).await
+        self.propose_by(bytes, None, deadline).await
     }
 
     /// Refuses a command that cannot be decoded, because every replica would stop at it for good.
@@ -626,16 +615,8 @@ impl Shard {
         Err(ShardError::InvalidCommand { shard, error })
     }
 
-    /// Proposes an encoded command. The caller has checked that it can be decoded.
-    async fn propose_decodable(
-        &self,
-        bytes: Bytes,
-        deadline: Instant,
-    ) -> Result<(Outcome, Revision), ShardError> {
-        self.propose_by(bytes, None, deadline).await
-    }
-
-    /// The same for a command that gives way to a backlog after `start_by`.
+    /// Proposes an encoded command, which gives way to a backlog after `start_by`. The caller has checked
+    /// that it can be decoded.
     pub(crate) async fn propose_by(
         &self,
         bytes: Bytes,

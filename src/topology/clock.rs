@@ -241,6 +241,11 @@ impl Clock {
         }
     }
 
+    /// How long ago `time` was. Zero if it is in the future.
+    pub fn age_of(&self, time: HybridTime) -> Duration {
+        Duration::from_millis(self.now().physical_ms().saturating_sub(time.physical_ms()))
+    }
+
     /// Advances the clock past timestamps of other regions, except those that are too far ahead.
     /// Returns the regions whose clocks have changed state.
     pub fn observe(

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, ops::Range};
 
 use bytes::Bytes;
 use tombolo_core::{
-    Content, HybridTime, NamespaceId,
+    HybridTime, NamespaceId,
     command::Operation,
     policy::{AttachmentId, Settings},
 };
@@ -15,7 +15,7 @@ use tombolo_shard::{Shard, ShardError};
 use tombolo_storage::ScanRange;
 
 use super::{
-    CatalogError, CatalogWriter, put,
+    CatalogError, CatalogWriter, delete, put,
     versions::{Basis, invalid},
 };
 
@@ -65,9 +65,8 @@ impl CatalogWriter {
                 TOTAL_BYTES_MAX >> 20
             ))
         })?;
-        let deletion = |key| Operation { key, content: Content::Tombstone, context: None };
         let puts = added.into_iter().map(|(key, content)| put(key, content));
-        Ok(puts.chain(evicted.into_iter().map(deletion)).collect())
+        Ok(puts.chain(evicted.into_iter().map(delete)).collect())
     }
 }
 

@@ -3,12 +3,11 @@
 use std::cmp::Reverse;
 
 use tombolo_core::{
-    Content,
     catalog::{Deletion, PolicyEntry},
     command::Operation,
 };
 
-use super::{CatalogWriter, put};
+use super::{CatalogWriter, delete, put};
 
 /// The number of complete proofs that a deletion leaves in the catalog. Incomplete ones always stay.
 const PROOFS_MAX: usize = 32;
@@ -29,9 +28,7 @@ impl CatalogWriter {
         let keys = old.flat_map(|it| {
             it.progress.values().map(PolicyEntry::catalog_key).chain([it.deletion.catalog_key()])
         });
-        let removals =
-            keys.map(|key| Operation { key, content: Content::Tombstone, context: None });
         let new = Deletion { namespace, name: name.to_owned(), time: self.shards.clock().now() };
-        removals.chain([put(new.catalog_key(), new.to_bytes())]).collect()
+        keys.map(delete).chain([put(new.catalog_key(), new.to_bytes())]).collect()
     }
 }

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tombolo_core::{
-    Content, Dot, HybridTime, MemberState, NamespaceId,
-    command::{Operation, WriteOutcome},
+    Dot, HybridTime, MemberState, NamespaceId,
+    command::WriteOutcome,
     erasure::{KeyErasure, Selection},
     level,
 };
-use tombolo_shard::{Consistency, ShardError};
+use tombolo_shard::ShardError;
 
-use super::{CatalogError, CatalogWriter, put, unchanged};
+use super::{CatalogError, CatalogWriter, delete, put, unchanged};
 
 /// A new namespace gets its first daily erasure after this time.
 const FIRST_DAILY_AFTER: Duration = Duration::from_secs(24 * 3600);
@@ -31,8 +31,7 @@ impl CatalogWriter {
     ) -> Result<KeyErasure, CatalogError> {
         let catalog = self.shards.catalog_shard();
         let _serialized = self.erasures.lock().await;
-        catalog.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline).await?;
-        self.shards.reload_catalog()?;
+        self.read_latest_catalog(deadline).await?;
         let (view, actor) = (self.shards.topology().policies.current(), catalog.actor());
         let last = view.key_erasures.get(&namespace).map_or(0, |it| it.made.get(actor));
         let id = Dot { actor, seq: last + 1 };
@@ -75,9 +74,7 @@ impl CatalogWriter {
             for (today, last) in due {
                 let key = |seq| KeyErasure::catalog_key(today.namespace, Dot { seq, ..today.id });
                 operations.push(put(key(today.id.seq), today.to_bytes()));
-                let removal =
-                    Operation { key: key(*last), content: Content::Tombstone, context: None };
-                operations.extend((*last > 0).then_some(removal));
+                operations.extend((*last > 0).then(|| delete(key(*last))));
             }
             self.commit(Vec::new(), operations, Instant::now() + timeout).await?;
         }

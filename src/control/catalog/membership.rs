@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{Member, MemberState, Members, RegionId, catalog::Region};
+use tombolo_core::{Member, MemberState, Members, NamespaceId, RegionId, catalog::Region};
 use tombolo_shard::{Shard, ShardError};
 
 use super::{CatalogWriter, migrate::authenticate_decisions};
@@ -130,7 +130,8 @@ async fn restore_decisions(catalog: &CatalogWriter) -> Result<(), ShardError> {
             continue;
         };
         let is_authenticated = topology.is_authenticated(region.id, decided, &region.decision);
-        if decided.is_outdated(recorded, is_authenticated, is_first(shard)) {
+        let is_first = shard.holders().is_first(NamespaceId::CATALOG);
+        if decided.is_outdated(recorded, is_authenticated, is_first) {
             write(catalog, region.clone(), recorded).await?;
         }
     }
@@ -144,13 +145,4 @@ async fn write(catalog: &CatalogWriter, region: Region, member: Member) -> Resul
 
 async fn set(shard: &Shard, region: RegionId, member: Member) -> Result<(), ShardError> {
     shard.set_member(region, member, Instant::now() + PROPOSAL_TIMEOUT).await
-}
-
-/// Whether this region has the lowest number of those that are not excluded. It does the work that
-/// only one region needs to do.
-fn is_first(shard: &Shard) -> bool {
-    let (topology, members) = (shard.topology(), shard.store().members());
-    let regions = topology.regions();
-    let mut regions = regions.iter().map(|region| region.id);
-    regions.find(|&region| !members.get(region).state.is_excluded()) == Some(topology.region)
 }

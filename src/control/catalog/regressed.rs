@@ -9,7 +9,7 @@ use tombolo_core::{
     catalog::Region,
     members::{Decision, following, random_incarnation},
 };
-use tombolo_shard::{Consistency, ShardError};
+use tombolo_shard::ShardError;
 
 use super::{CatalogError, CatalogWriter};
 
@@ -90,7 +90,7 @@ impl CatalogWriter {
         deadline: Instant,
     ) -> Result<Option<Region>, CatalogError> {
         let (topology, shard) = (self.shards.topology(), self.shards.catalog_shard());
-        shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline).await?;
+        shard.await_committed(deadline).await?;
         let own = shard.own_member();
         // A recovery may have lost its source. Without a catalog, the region cannot continue alone.
         let is_recovering = own.state == MemberState::Recovering
@@ -115,8 +115,7 @@ impl CatalogWriter {
     ) -> Result<Option<Region>, CatalogError> {
         let (topology, shard) = (self.shards.topology(), self.shards.catalog_shard());
         let _serialized = self.changes.lock().await;
-        shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline).await?;
-        self.shards.reload_catalog()?;
+        self.read_latest_catalog(deadline).await?;
         let own = shard.own_member();
         let newest = own.max(shard.trust().newest_member());
         if [own.state, newest.state].contains(&MemberState::Joining) || newest.state.is_excluded() {

@@ -12,7 +12,7 @@ use tombolo_core::{
     members::DecisionError,
     reports::Report,
 };
-use tombolo_shard::{Consistency, ShardError, catalog::wait_end};
+use tombolo_shard::{ShardError, catalog::wait_end};
 
 use super::{CatalogError, CatalogWriter, put};
 
@@ -195,8 +195,7 @@ impl CatalogWriter {
     /// # Errors
     /// Also if this node does not lead the catalog's shard.
     pub async fn read_latest_catalog(&self, deadline: Instant) -> Result<(), ShardError> {
-        let (shard, latest) = (self.shards.catalog_shard(), Consistency::Linearizable);
-        shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await?;
+        self.shards.catalog_shard().await_committed(deadline).await?;
         self.shards.reload_catalog()
     }
 }

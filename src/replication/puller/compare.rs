@@ -5,8 +5,7 @@
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_backoff::Backoff;
-use tombolo_core::{MemberState, NamespaceId};
-use tombolo_shard::Consistency;
+use tombolo_core::MemberState;
 
 use super::{PullError, Puller, broken};
 use crate::config::{CONNECT_TIMEOUT, INGEST_TIMEOUT};
@@ -49,8 +48,7 @@ impl Puller {
     }
 
     async fn compare_with(&self, address: &str) -> Result<(), PullError> {
-        let (latest, deadline) = (Consistency::Linearizable, Instant::now() + CONNECT_TIMEOUT);
-        self.shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await?;
+        self.shard.await_committed(Instant::now() + CONNECT_TIMEOUT).await?;
         let own = self.shard.own_member();
         let requested = self.request_stream(address, own).await;
         let mut descendants = Ok(());

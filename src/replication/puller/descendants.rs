@@ -7,9 +7,9 @@
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use tombolo_backoff::Backoff;
-use tombolo_core::{Member, MemberState, NamespaceId, ShardId};
+use tombolo_core::{Member, MemberState, ShardId};
 use tombolo_proto::internal::v1::{self as pb, LinkSplitStage};
-use tombolo_shard::{Consistency, PeerSplit};
+use tombolo_shard::PeerSplit;
 
 use super::{PullError, Puller, broken, contact::Halves};
 use crate::config::INGEST_TIMEOUT;
@@ -105,8 +105,7 @@ impl Puller {
         opened: pb::OpenResponse,
     ) -> Result<(), PullError> {
         // Followers may have started the children already. If so, this applies the seal.
-        let (latest, deadline) = (Consistency::Linearizable, Instant::now() + INGEST_TIMEOUT);
-        let ready = self.shard.prepare_read(NamespaceId::CATALOG, &latest, deadline);
+        let ready = self.shard.await_committed(Instant::now() + INGEST_TIMEOUT);
         ready.await.map_err(|error| broken(format!("not ready to compare: {error}")))?;
         let contact = self.read_contact(own, opened)?;
         match contact.regression() {

@@ -126,6 +126,7 @@ impl<'a> Stream<'a> {
         let mut waited_for = shard.peers().watch_awaited();
         let mut silence = (Watchdog::new(self.age()), stream.motion().allowance());
         let mut repair_locks = self.puller.repair_locks.watch();
+        let stopped = |_| PullError::Stopped;
         self.puller.drop_links_except(&self.puller.linked_namespaces());
         self.follow_changes().await?;
         loop {
@@ -155,21 +156,21 @@ impl<'a> Stream<'a> {
                     self.finish_repair(repair).await?;
                 }
                 changed = recorded.changed() => {
-                    changed.map_err(|_| PullError::Stopped)?;
+                    changed.map_err(stopped)?;
                     self.follow_changes().await?;
                 }
                 changed = awaited.changed() => {
-                    changed.map_err(|_| PullError::Stopped)?;
+                    changed.map_err(stopped)?;
                     let awaited = self.puller.paths.ever_awaited();
                     self.acknowledge_each(&awaited).await?;
                     self.dirty.add(awaited);
                 }
-                changed = repair_locks.changed() => changed.map_err(|_| PullError::Stopped)?,
+                changed = repair_locks.changed() => changed.map_err(stopped)?,
                 Some(relayed) = self.puller.paths.next_relayed(self.source.region) => {
                     self.acknowledge_each(&relayed).await?;
                 }
                 changed = waited_for.changed(), if forwards_acknowledgements => {
-                    changed.map_err(|_| PullError::Stopped)?;
+                    changed.map_err(stopped)?;
                     let awaited = waited_for.borrow().keys().copied().collect();
                     self.acknowledge_each(&awaited).await?;
                 }
@@ -196,18 +197,14 @@ impl<'a> Stream<'a> {
                         Err(status) => return Err(status.into()),
                     }
                 }
-                changed = applied.changed(), if has_blocked_changes => {
-                    changed.map_err(|_| PullError::Stopped)?;
-                }
-                changed = cuts.changed(), if has_blocked_changes => {
-                    changed.map_err(|_| PullError::Stopped)?;
-                }
+                changed = applied.changed(), if has_blocked_changes => changed.map_err(stopped)?,
+                changed = cuts.changed(), if has_blocked_changes => changed.map_err(stopped)?,
                 changed = catalog.changed() => {
-                    changed.map_err(|_| PullError::Stopped)?;
+                    changed.map_err(stopped)?;
                     self.follow_changes().await?;
                 }
                 changed = listed.changed() => {
-                    changed.map_err(|_| PullError::Stopped)?;
+                    changed.map_err(stopped)?;
                     self.follow_changes().await?;
                 }
             }
@@ -446,7 +443,7 @@ impl<'a> Stream<'a> {
         }
         match AfterBatch::of(outcome.stopped) {
             AfterBatch::Acknowledge => {}
-            AfterBatch::Resubscribe => self.resubscribe(&[id].into(), |_, _, _| true).await?,
+            AfterBatch::Resubscribe => self.resubscribe(id).await?,
             AfterBatch::Reopen(ReopenCause::Gap) => return Err(broken("the stream has a gap")),
             AfterBatch::Reopen(ReopenCause::SourceRejected) => {
                 return Err(broken(

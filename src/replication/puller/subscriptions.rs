@@ -291,11 +291,13 @@ impl Stream<'_> {
     /// Resumes streams that stopped because the peer had trimmed the next changes: this region may
     /// have received them from elsewhere.
     pub(super) async fn resume_trimmed(&mut self) -> Result<(), PullError> {
-        self.resubscribe(&self.working.clone(), |stream, id, subscription| {
-            let is_reached = |it: &VersionVector| stream.puller.shard.frontier(id).covers_all(it);
-            subscription.trimmed.as_ref().is_some_and(is_reached)
-        })
-        .await
+        for id in self.working.clone() {
+            let trimmed = self.subscriptions.get(&id).and_then(|known| known.trimmed.as_ref());
+            if trimmed.is_some_and(|trimmed| self.puller.shard.frontier(id).covers_all(trimmed)) {
+                self.resubscribe(id).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Restarts the namespaces with a policy whose changes make no progress. They may be waiting for
@@ -309,21 +311,15 @@ impl Stream<'_> {
                 !it.pending.is_empty() && !it.is_paced() && !self.puller.repair_locks.is_locked(id);
             it.watchdog.has_expired(is_waiting, self.puller.config.watchdog, now) && it.has_policy()
         });
-        self.resubscribe(&stuck, |_, _, _| true).await
-    }
-
-    pub(super) async fn resubscribe(
-        &mut self,
-        ids: &BTreeSet<NamespaceId>,
-        is_affected: impl Fn(&Self, NamespaceId, &Subscription) -> bool,
-    ) -> Result<(), PullError> {
-        for &id in ids {
-            let affected = self.subscriptions.get(&id).filter(|it| is_affected(self, id, it));
-            if let Some(namespace) = affected.map(|it| Arc::clone(&it.namespace)) {
-                self.subscribe_to(namespace, false).await?;
-            }
+        for id in stuck {
+            self.resubscribe(id).await?;
         }
         Ok(())
+    }
+
+    pub(super) async fn resubscribe(&mut self, id: NamespaceId) -> Result<(), PullError> {
+        let Some(subscription) = self.subscriptions.get(&id) else { return Ok(()) };
+        self.subscribe_to(Arc::clone(&subscription.namespace), false).await
     }
 
     /// Acknowledges the position, if it has changed.

@@ -286,17 +286,22 @@ impl<'a> Session<'a> {
         read: impl FnOnce(&mut dyn FnMut(Bytes) -> bool) -> Result<(), StorageError>,
     ) -> Result<(), Status> {
         let send = |page| self.send(pb::repair_response::Body::Rest(message(page)));
-        let (mut page, mut result, page_bytes) =
-            (Page::default(), Ok(()), self.page_bytes().max(URGENT_BYTES_MAX));
+        let bytes_max = self.page_bytes().max(URGENT_BYTES_MAX);
+        let mut page = Vec::new();
+        let mut bytes = 0;
+        let mut result = Ok(());
         let mut add = |encoded: Bytes| {
-            if let Some(full) = page.add(encoded, page_bytes) {
-                result = send(full);
+            bytes += encoded.len();
+            page.push(encoded);
+            if bytes >= bytes_max {
+                bytes = 0;
+                result = send(std::mem::take(&mut page));
             }
             result.is_ok()
         };
         read(&mut add).map_err(|error| unreadable(&error))?;
         result?;
-        if page.encoded.is_empty() { Ok(()) } else { send(page.encoded) }
+        if page.is_empty() { Ok(()) } else { send(page) }
     }
 
     /// Sends data when the rate allows it.
@@ -368,22 +373,6 @@ impl Answers {
         let (more, unknown) = (unknown.is_none(), unknown.unwrap_or_default());
         self.bytes += 8 * (1 + unknown.len());
         self.answers.push(pb::RepairAnswer { leaf, offers, unknown, more, checksum: 0 });
-    }
-}
-
-/// Encoded items for one message.
-#[derive(Default)]
-struct Page {
-    encoded: Vec<Bytes>,
-    bytes: usize,
-}
-
-impl Page {
-    /// Adds an item. Returns all items once the page is full.
-    fn add(&mut self, encoded: Bytes, bytes_max: usize) -> Option<Vec<Bytes>> {
-        self.bytes += encoded.len();
-        self.encoded.push(encoded);
-        (self.bytes >= bytes_max).then(|| std::mem::take(self).encoded)
     }
 }
 

@@ -114,18 +114,4 @@ impl Shards {
         })
         .await
     }
-
-    /// What a shard can have of the keys of the erasures that `upto` covers, and `after` does not.
-    ///
-    /// # Errors
-    /// If the catalog cannot be read.
-    pub async fn reach_of_erasures(
-        &self,
-        shard: ShardId,
-        namespace: NamespaceId,
-        after: &VersionVector,
-        upto: &VersionVector,
-    ) -> Result<Reach, ShardError> {
-        Ok(self.read_erasures(shard, namespace, after, upto).await?.1)
-    }
 }

@@ -17,26 +17,23 @@ pub fn wait_end(limit: Duration, deadline: Instant) -> Instant {
 }
 
 impl Shards {
-    /// Waits a moment for all regions to report `level`, as those of a new cluster do just after their
-    /// start. Returns the regions that are still not known to have it.
+    /// Waits a moment for all regions to report `level`, if this one has it. Returns the regions that are
+    /// still not known to have it.
+    ///
+    /// A node has no report after its start or election. It has an outdated one of a region that has just
+    /// finished an upgrade, or that had no roster yet.
     pub async fn await_written_level(&self, level: u32, deadline: Instant) -> Vec<RegionId> {
-        let regions = self.topology().regions_below(level);
+        let topology = self.topology();
+        let regions = topology.regions_below(level);
         if regions.is_empty() {
             return regions;
         }
-        self.await_reports(&regions, level, deadline).await;
-        self.topology().regions_below(level)
-    }
-
-    /// Waits a moment for regions to report `level`, if this one has it. A node has no report after its
-    /// start or election. It has an outdated one of a region that has just finished an upgrade, or that
-    /// had no roster yet.
-    async fn await_reports(&self, regions: &[RegionId], level: u32, deadline: Instant) {
-        let (topology, until) = (self.topology(), wait_end(LEVELS_WAIT, deadline));
+        let until = wait_end(LEVELS_WAIT, deadline);
         self.await_own_level(deadline).await;
         if level <= topology.levels.of(topology.region) {
-            timeout_at(until, topology.levels.wait_for(regions, level)).await.ok();
+            timeout_at(until, topology.levels.wait_for(&regions, level)).await.ok();
         }
+        topology.regions_below(level)
     }
 
     /// Waits a moment for a new region's first roster, which has its level and its nodes.

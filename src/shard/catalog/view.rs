@@ -260,10 +260,11 @@ impl Shards {
     }
 
     /// Keeps the catalog and the access policy current until `shutdown` fires.
-    pub async fn follow_catalog(&self, shutdown: CancellationToken) {
+    pub async fn follow_catalog(self, shutdown: CancellationToken) {
         let mut applied = self.catalog_shard().store().watch_applied();
         let mut worker = self.tasks().worker("catalog").until(shutdown);
-        while let Some(mut pass) = worker.next_pass_or(catalog_outdated(self, &mut applied)).await {
+        while let Some(mut pass) = worker.next_pass_or(catalog_outdated(&self, &mut applied)).await
+        {
             let catalog = pass.check("read the catalog", self.reload_catalog());
             let access = pass.check("read users, roles and tokens", self.reload_access_policy());
             if catalog.and(access).is_none() {

@@ -34,7 +34,7 @@ impl Shard {
             for delta in change.deltas.iter().filter(|_| now <= made) {
                 let content = &delta.sibling.content;
                 if !content.is_present() && !content.is_expiry() {
-                    let mut all = self.inner.deletions_ahead.write();
+                    let mut all = self.inner.state.deletions_ahead.write();
                     let ahead = all.entry(id).or_insert_with(|| RecentErasures::new(id));
                     ahead.add(Selection::key(id, &user_key(rule, &delta.key)), made);
                 }
@@ -49,7 +49,7 @@ impl Shard {
         let listed = view.key_erasures.get(&write.namespace);
         let listed = listed.and_then(|listed| listed.recent.as_ref()?.ahead_of(now, keys()));
         // One prefix can have very many records. Its entry follows them, and covers no other key.
-        let deletions = self.inner.deletions_ahead.read();
+        let deletions = self.inner.state.deletions_ahead.read();
         let deleted =
             deletions.get(&write.namespace).and_then(|recent| recent.known_ahead_of(now, keys()));
         let until = listed

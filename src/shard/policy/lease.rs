@@ -107,7 +107,7 @@ fn isolation_after(recorded: &Recorded) -> Duration {
 
 impl Shard {
     pub fn leases(&self) -> Leases<'_> {
-        Leases { shard: self, state: &self.inner.leases }
+        Leases { shard: self, state: &self.inner.state.leases }
     }
 }
 

@@ -15,7 +15,7 @@ impl Holders<'_> {
         let (local, members) = self.shard.inner.store.frontier_and_members(namespace);
         let closable = self.under_one_policy(namespace, || {
             let counted = self.counted(namespace);
-            self.shard.inner.peers.reports(namespace).closed(counted, &members, &local)
+            self.shard.peers().reports(namespace).closed(counted, &members, &local)
         });
         let mut closable = closable.unwrap_or_default();
         let closed = self.shard.inner.store.closed(namespace);
@@ -28,7 +28,7 @@ impl Holders<'_> {
     pub fn acknowledged_by_all(self, namespace: NamespaceId) -> VersionVector {
         let (local, members) = self.shard.inner.store.frontier_and_members(namespace);
         let required = self.required(namespace, &members, &local);
-        self.shard.inner.peers.stable(namespace, &local, required)
+        self.shard.peers().stable(namespace, &local, required)
     }
 
     /// The frontier whose tombstones can be dropped, because every event that can still arrive has
@@ -37,7 +37,7 @@ impl Holders<'_> {
         let (local, members) = self.shard.inner.store.frontier_and_members(namespace);
         let stable = self.under_one_policy(namespace, || {
             let required = self.required(namespace, &members, &local);
-            let mut reports = self.shard.inner.peers.reports(namespace);
+            let mut reports = self.shard.peers().reports(namespace);
             let reported = required.into_iter().map(|region| reports.effective(region, &local));
             stability::collectable(&local, reported)
         });
@@ -57,7 +57,7 @@ impl Holders<'_> {
         let (local, members) = self.shard.inner.store.frontier_and_members(namespace);
         let found = self.shard.inner.store.tombstones(namespace, &[], TOMBSTONES_CONSIDERED)?;
         let required = self.required(namespace, &members, &local);
-        let mut reports = self.shard.inner.peers.reports(namespace);
+        let mut reports = self.shard.peers().reports(namespace);
         let blocks = |region: &Actor| {
             let reported = reports.effective(*region, &local);
             found.iter().any(|(_, record)| !reported.covers_all(record.context()))

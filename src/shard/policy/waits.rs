@@ -19,7 +19,7 @@ impl ShardPolicies<'_> {
         let recorded = self.shard.store().policy(namespace);
         if recorded.is_some_and(|it| it.version().settings.schedule.bytes_per_second != 0) {
             let (frontier, mut waits) =
-                (self.shard.frontier(namespace), self.shard.inner.waits.0.lock());
+                (self.shard.frontier(namespace), self.shard.inner.state.waits.0.lock());
             let until = waits.get(&(namespace, region)).map_or(until, |it| until.max(it.1));
             waits.insert((namespace, region), (frontier, until));
         }
@@ -32,7 +32,7 @@ impl ShardPolicies<'_> {
         region: RegionId,
         applied: &VersionVector,
     ) -> bool {
-        let waits = self.shard.inner.waits.0.lock();
+        let waits = self.shard.inner.state.waits.0.lock();
         let wait = waits.get(&(namespace, region));
         wait.is_some_and(|(needed, until)| Instant::now() < *until && !applied.covers_all(needed))
     }

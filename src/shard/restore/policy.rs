@@ -20,11 +20,8 @@ impl Restore<'_> {
     pub fn imports_only_copy(self) -> bool {
         let members = self.shard.store().members();
         let is_only_copy = |namespace| {
-            self.shard
-                .holders()
-                .others(namespace)
-                .into_iter()
-                .all(|holder| members.get(holder).state.is_excluded())
+            let holders = self.shard.holders().others(namespace);
+            holders.into_iter().all(|holder| members.get(holder).state.is_excluded())
         };
         self.is_running() && self.shard.store().policies().into_keys().any(is_only_copy)
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tombolo_core::{
     Dot, HybridTime, MemberState, NamespaceId, VersionVector,
     annex::{AnnexChange, AnnexEntry, AnnexKey},
@@ -30,11 +30,8 @@ impl WritesAtRisk<'_> {
     /// # Errors
     /// If the store cannot be read.
     pub fn age_of(self, namespace: NamespaceId, dot: Dot) -> Result<Duration, ShardError> {
-        let now_ms = self.shard.clock().now().physical_ms();
-        let age_ms = self
-            .time_of(namespace, dot)?
-            .map_or(0, |time| now_ms.saturating_sub(time.physical_ms()));
-        Ok(Duration::from_millis(age_ms))
+        let time = self.time_of(namespace, dot)?;
+        Ok(time.map_or(Duration::ZERO, |time| self.shard.clock().age_of(time)))
     }
 
     /// The last write of this region that every holder may have, as far as the change log tells. Blocks on the disk.
@@ -82,24 +79,19 @@ impl WritesAtRisk<'_> {
         upto: &VersionVector,
         deadline: Instant,
     ) -> Result<(), ShardError> {
-        let (topology, actor) = (self.shard.topology(), self.shard.actor());
         // After its split, the catalog's shard takes no change of an annex.
         if self.shard.is_sealed() {
             return Ok(());
         }
-        let holders = topology
-            .peers()
-            .into_iter()
-            .filter(|peer| self.shard.holders().include(namespace, peer.id));
-        let confirmed = holders.map(|peer| {
-            self.shard
-                .peer_regions()
-                .confirmed(namespace, self.shard.actor_of(peer.id))
-                .unwrap_or_default()
-        });
-        let next = confirmed.map(|confirmed| Dot { actor, seq: confirmed.get(actor) + 1 });
-        let (shard, dots) =
-            (self.shard.clone(), Vec::from_iter(next.filter(|&dot| upto.covers(dot))));
+        let shard = self.shard.clone();
+        let actor = shard.actor();
+        let next_write = |peer: &Region| {
+            let confirmed = shard.peer_regions().confirmed(namespace, shard.actor_of(peer.id));
+            Dot { actor, seq: confirmed.unwrap_or_default().get(actor) + 1 }
+        };
+        let mut holders = shard.topology().peers();
+        holders.retain(|peer| shard.holders().include(namespace, peer.id));
+        let dots = Vec::from_iter(holders.iter().map(next_write).filter(|&dot| upto.covers(dot)));
         let (times, noted) = blocking(move || {
             let mut times = BTreeMap::new();
             for dot in dots {
@@ -130,11 +122,8 @@ impl WritesAtRisk<'_> {
         deadline: Instant,
     ) -> Result<Option<Duration>, ShardError> {
         let checks = self.lag_checks;
-        if checks
-            .lock()
-            .confirmed_until
-            .get(&namespace)
-            .is_some_and(|until| until.elapsed() <= max_lag)
+        let confirmed_until = checks.lock().confirmed_until.get(&namespace).copied();
+        if confirmed_until.is_some_and(|until| until.elapsed() <= max_lag)
             || !self.shard.topology().peers().iter().any(|peer| self.can_confirm(namespace, peer))
         {
             return Ok(None);
@@ -144,27 +133,20 @@ impl WritesAtRisk<'_> {
         loop {
             let (shard, now) = (self.shard.clone(), Instant::now());
             let age = blocking(move || shard.risk().size(namespace)).await?.age;
-            checks
-                .lock()
-                .confirmed_until
-                .extend(now.checked_sub(age).map(|until| (namespace, until)));
+            if let Some(until) = now.checked_sub(age) {
+                checks.lock().confirmed_until.insert(namespace, until);
+            }
             if age <= max_lag {
                 return Ok(None);
             }
             let term = self.shard.group().metrics().term;
             checks.lock().waits_until.take_if(|(other, _)| *other != term);
-            let until = checks
-                .lock()
-                .waits_until
-                .get_or_insert((term, now + NEW_LEADER_WAIT))
-                .1
-                .min(answer_by);
+            let (_, wait_end) =
+                *checks.lock().waits_until.get_or_insert((term, now + NEW_LEADER_WAIT));
+            let until = wait_end.min(answer_by);
             if until <= now
                 || self.replicated_seq(namespace).1.is_empty()
-                || !matches!(
-                    tokio::time::timeout_at(until, acknowledged.changed()).await,
-                    Ok(Ok(()))
-                )
+                || !matches!(timeout_at(until, acknowledged.changed()).await, Ok(Ok(())))
             {
                 return Ok(Some(age));
             }

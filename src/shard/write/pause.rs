@@ -22,13 +22,13 @@ impl Shard {
     /// # Errors
     /// See [`ShardError`]. Safe to repeat.
     pub async fn pause_writes(&self, span: Duration, deadline: Instant) -> Result<(), ShardError> {
-        *self.inner.write_pause.0.lock() = Some(Instant::now() + span);
+        *self.inner.state.write_pause.0.lock() = Some(Instant::now() + span);
         // It changes nothing, but passes the same queue as the writes.
         self.record_members(Members::new(), deadline).await
     }
 
     pub(crate) fn is_paused(&self, namespace: NamespaceId) -> bool {
-        let end = *self.inner.write_pause.0.lock();
+        let end = *self.inner.state.write_pause.0.lock();
         end.is_some_and(|end| Instant::now() < end)
             && namespace != NamespaceId::CATALOG
             && self.check_active().is_ok()

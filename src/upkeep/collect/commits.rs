@@ -40,7 +40,8 @@ impl Cleaner {
         if !self.progress.is_wanted.swap(false, Ordering::Relaxed) {
             return Ok(());
         }
-        let deleted = self.deleted_namespaces().await?;
+        let with_data = self.shard.store().frontiers().into_keys().collect();
+        let deleted = self.deleted_among(with_data).await?;
         let over_budget = Arc::new(Mutex::new(BTreeSet::new()));
         let found = Arc::clone(&over_budget);
         let is_awaited = self.awaits_holder(move |namespace| {

@@ -13,11 +13,6 @@ use tombolo_tasks::blocking;
 use super::Cleaner;
 
 impl Cleaner {
-    /// The namespaces with data in this shard that are known to be deleted.
-    pub(super) async fn deleted_namespaces(&self) -> Result<BTreeSet<NamespaceId>, ShardError> {
-        self.deleted_among(self.shard.store().frontiers().into_keys().collect()).await
-    }
-
     pub(super) async fn deleted_among(
         &self,
         mut unknown: BTreeSet<NamespaceId>,

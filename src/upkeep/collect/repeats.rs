@@ -184,8 +184,11 @@ impl Cleaner {
             stable.get(own).max(over_budget.unwrap_or(0)) + 1..=shard.frontier(namespace).get(own)
         };
         // Such a result does not name its namespace.
-        let namespaces = self.held_with(&[Rule::Counter, Rule::Map, Rule::Bounded]);
-        let ranges: Vec<_> = namespaces.into_iter().map(unstable).collect();
+        let catalog = self.shards.catalog().current();
+        let has_additions = |rule| matches!(rule, Rule::Counter | Rule::Map | Rule::Bounded);
+        let ids =
+            catalog.iter().filter(|listed| has_additions(listed.rule)).map(|listed| listed.id);
+        let ranges: Vec<_> = ids.filter(|&id| self.is_held(id)).map(unstable).collect();
         move |result| {
             let Answer::Written { first: Some(first), results } = &result.answer else {
                 return false;
@@ -194,12 +197,6 @@ impl Cleaner {
                 && results.iter().any(|it| it.sum.is_some())
                 && ranges.iter().any(|range| range.contains(&first.seq))
         }
-    }
-
-    fn held_with(&self, rules: &[Rule]) -> Vec<NamespaceId> {
-        let catalog = self.shards.catalog().current();
-        let found = catalog.iter().filter(|it| rules.contains(&it.rule)).map(|it| it.id);
-        found.filter(|&id| self.is_held(id)).collect()
     }
 
     fn is_held(&self, id: NamespaceId) -> bool {

@@ -185,8 +185,8 @@ impl Purges {
         for (after, upto) in
             [(&purged.cleared, &marks.cleared), (&purged.finished, &marks.finished)]
         {
-            let reach = self.shards.reach_of_erasures(shard.id(), namespace, after, upto).await;
-            if !matches!(reach, Ok(Reach::Nothing)) {
+            let erasures = self.shards.read_erasures(shard.id(), namespace, after, upto).await;
+            if !matches!(erasures, Ok((_, Reach::Nothing))) {
                 return true;
             }
         }

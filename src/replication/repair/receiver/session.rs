@@ -210,7 +210,7 @@ impl Session<'_> {
             branches: comparison.source_branches.clone(),
             forgotten: Added(Some(comparison.source_forgotten.clone())),
         };
-        match shard.advance(advance, Instant::now() + MERGE_TIMEOUT).await? {
+        match shard.execute_from_source(advance, Instant::now() + MERGE_TIMEOUT).await? {
             AdvanceOutcome::Done(_) => shard.expect_duplicates(),
             AdvanceOutcome::Moved => return Err(RepairError::Outdated),
             AdvanceOutcome::OwnChangeUnknown => return Err(RepairError::OwnChangeUnknown),
