@@ -27,10 +27,10 @@ use crate::{
 /// All links of a node.
 #[derive(Clone)]
 pub struct Links {
-    control: Control,
-    config: ReplicationConfig,
-    channels: LinkChannels,
-    statuses: Arc<LinkStatuses>,
+    pub(crate) control: Control,
+    pub(crate) config: ReplicationConfig,
+    pub(crate) channels: LinkChannels,
+    pub(crate) statuses: Arc<LinkStatuses>,
     repair_slots: RepairSlots,
     rate_limiters: RateLimiters,
     tracer: Tracer,
@@ -40,7 +40,13 @@ pub struct Links {
 type RateLimiters = Arc<Mutex<BTreeMap<RegionId, Arc<RateLimiter>>>>;
 
 impl Links {
-    pub fn new(control: Control, config: ReplicationConfig, security: Security) -> Self {
+    /// `tracer` records a span when the change of a traced write is applied.
+    pub fn new(
+        control: Control,
+        config: ReplicationConfig,
+        security: Security,
+        tracer: Tracer,
+    ) -> Self {
         Self {
             channels: LinkChannels::new(control.shards.clone(), &config, security),
             control,
@@ -48,13 +54,8 @@ impl Links {
             statuses: Arc::default(),
             repair_slots: RepairSlots::default(),
             rate_limiters: RateLimiters::default(),
-            tracer: Tracer::default(),
+            tracer,
         }
-    }
-
-    /// Records a span when the change of a traced write is applied.
-    pub fn traced_by(self, tracer: Tracer) -> Self {
-        Self { tracer, ..self }
     }
 
     pub fn statuses(&self) -> Arc<LinkStatuses> {
@@ -67,11 +68,7 @@ impl Links {
     }
 
     pub fn comparer(&self) -> Comparer {
-        Comparer {
-            channels: self.channels(),
-            statuses: self.statuses(),
-            config: self.config.clone(),
-        }
+        Comparer(self.clone())
     }
 
     /// Pulls for every shard that this node leads, until `shutdown` fires.

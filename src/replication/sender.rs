@@ -112,8 +112,7 @@ impl ChangeSender {
             served = self.serve(requests) => served,
         };
         if shard.is_retired() {
-            let body = Some(Body::Heartbeat(heartbeat(&shard, NamespaceId::CATALOG)));
-            self.outbound.push(Lane::Urgent, None, pb::PullResponse { body });
+            send_urgent(&self.outbound, Body::Heartbeat(heartbeat(&shard, NamespaceId::CATALOG)));
         } else if let Err(status) = served {
             self.outbound.fail(status);
         }
@@ -338,4 +337,9 @@ fn pass(
             Err(Status::internal(format!("cannot read the change log: {error}")))
         }
     }
+}
+
+/// Sends a message without changes, ahead of any backlog.
+pub(crate) fn send_urgent(outbound: &Outbound<pb::PullResponse>, body: Body) {
+    outbound.push(Lane::Urgent, None, pb::PullResponse { body: Some(body) });
 }

@@ -17,7 +17,7 @@ use tombolo_proto::internal::v1::{
     self as pb,
     link_service_server::{LinkService, LinkServiceServer},
 };
-use tombolo_shard::{Consistency, PeerSplit, Shard, Shards, catalog::Topology};
+use tombolo_shard::{PeerSplit, Shard, Shards, catalog::Topology};
 use tonic::{Code, Extensions, Request, Response, Status, Streaming, codec::CompressionEncoding};
 
 use crate::{
@@ -28,10 +28,10 @@ use crate::{
     leader_search::with_leader_hint,
     links::Links,
     repair::{resume::Connection, source},
-    sender::ChangeSender,
+    sender::{ChangeSender, send_urgent},
     split,
     status::LinkStatuses,
-    transfer::{self, Lane, Outbound, Requests},
+    transfer::{self, Outbound, Requests},
     wire::{self, link_identity, read_identity},
 };
 
@@ -49,21 +49,9 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 192 << 20;
 
 impl LinkServer {
     /// The streams of the server end when `shutdown` fires. `limits` are the settings that should be equal in all regions.
-    pub fn new(
-        shards: Shards,
-        config: ReplicationConfig,
-        links: &Links,
-        limits: BTreeMap<String, u64>,
-        shutdown: CancellationToken,
-    ) -> Self {
-        Self {
-            shards,
-            config,
-            statuses: links.statuses(),
-            channels: links.channels(),
-            limits,
-            shutdown,
-        }
+    pub fn new(links: &Links, limits: BTreeMap<String, u64>, shutdown: CancellationToken) -> Self {
+        let Links { control, config, statuses, channels, .. } = links.clone();
+        Self { shards: control.shards, config, statuses, channels, limits, shutdown }
     }
 
     /// Begins the response to a call. Returns its two directions, and the stream for gRPC.
@@ -316,19 +304,15 @@ fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenRes
         refused: refusal.map_or_else(String::new, |status| status.message().to_owned()),
         client_addresses: topology.nodes().iter().map(|node| node.client.clone()).collect(),
         link_addresses: topology.link_addresses(),
-        deleted_namespaces: Vec::new(),
-        regressed: false,
-        namespaces: Vec::new(),
         split: split::state_of(shard),
-        limits: Default::default(),
+        ..Default::default()
     }
 }
 
 /// Whether this region is regressed now. A new leader may not have applied its recovery yet.
 async fn has_regressed(shard: &Shard) -> bool {
-    let (latest, deadline) = (Consistency::Linearizable, Instant::now() + CONNECT_TIMEOUT);
     shard.trust().check_not_regressed().is_err()
-        && shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await.is_ok()
+        && shard.await_committed(Instant::now() + CONNECT_TIMEOUT).await.is_ok()
         && shard.trust().check_not_regressed().is_err()
 }
 
@@ -343,7 +327,7 @@ type Responses<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
 type RepairStream = Responses<pb::RepairResponse>;
 type PullStream = Responses<pb::PullResponse>;
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl LinkService for LinkServer {
     type PullStream = PullStream;
     type RepairStream = RepairStream;
@@ -430,11 +414,7 @@ impl LinkService for LinkServer {
         opened.limits.extend(self.limits.clone());
         let (requests, outbound, response) =
             self.respond(peer.region, &extensions, open.transfer, requests);
-        outbound.push(
-            Lane::Urgent,
-            None,
-            pb::PullResponse { body: Some(pb::pull_response::Body::Opened(opened)) },
-        );
+        send_urgent(&outbound, pb::pull_response::Body::Opened(opened));
         if lacks_shard || refusal.is_some() || shard.own_member().state.is_joining() {
             return Ok(response);
         }
@@ -443,13 +423,8 @@ impl LinkService for LinkServer {
         } else {
             shard.topology().regions.report(peer.region, open.link_addresses);
         }
-        let sender = ChangeSender::new(
-            self.gate(shard.clone(), peer),
-            peer,
-            is_joining,
-            self.config.clone(),
-            outbound,
-        );
+        let gate = self.gate(shard.clone(), peer);
+        let sender = ChangeSender::new(gate, peer, is_joining, self.config.clone(), outbound);
         let send = Box::pin(sender.run(requests, self.shutdown.clone()));
         let exposed = Box::pin(callers.clone().until_copy(open.identity));
         let send = select(send, exposed).map(drop);

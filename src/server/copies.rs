@@ -6,65 +6,55 @@
 
 use tombolo_core::{Member, MemberState};
 use tombolo_shard::Shards;
-use tombolo_storage::{KeptCopy, StorageError, Store};
+use tombolo_storage::{KeptCopy, StorageError};
 
-/// Removes copies of old data.
-#[derive(Clone)]
-pub(crate) struct CopyRetention {
-    pub(crate) store: Store,
-    pub(crate) shards: Shards,
-    /// All copies are removed if the disk has less free space than this.
-    pub(crate) reserve_bytes: u64,
+/// Removes copies that are no longer needed, or all if the disk is nearly full. Logs the copies
+/// that it keeps if `logs_kept`. Blocks.
+///
+/// # Errors
+/// If a copy cannot be read or removed.
+pub(crate) fn remove_unneeded(shards: &Shards, logs_kept: bool) -> Result<(), StorageError> {
+    let store = shards.catalog_shard().store().store();
+    for copy in store.copies()? {
+        let (path, incarnation) = (copy.dir.display(), copy.incarnation);
+        let free_bytes = store.disk_free_bytes()?;
+        let members = shards.ids().map(|id| shards.member_in(id));
+        let incomplete_shards =
+            members.filter(|member| !member.is_some_and(|it| has_all_data(it, &copy))).count();
+        if incomplete_shards == 0 && is_another_active(shards) {
+            store.remove_copy(&copy)?;
+            tracing::info!(
+                copy = %path,
+                incarnation,
+                "the region has all data again: removed the copy of this node's old data"
+            );
+        } else if free_bytes < shards.headroom().reserve_bytes() {
+            store.remove_copy(&copy)?;
+            tracing::warn!(
+                copy = %path,
+                incarnation,
+                free_bytes,
+                "the disk is nearly full: removed the copy of this node's old data; keep the \
+                 other regions running until this one is active again"
+            );
+        } else if logs_kept {
+            tracing::info!(
+                copy = %path,
+                incarnation,
+                own_bytes = copy.reclaimable_bytes()?,
+                incomplete_shards,
+                "keeping the copy of this node's old data until the region has all data again \
+                 and another region is active"
+            );
+        }
+    }
+    Ok(())
 }
 
-impl CopyRetention {
-    /// Removes copies that are no longer needed, or all if the disk is nearly full. Logs the copies
-    /// that it keeps if `logs_kept`. Blocks.
-    ///
-    /// # Errors
-    /// If a copy cannot be read or removed.
-    pub(crate) fn apply(&self, logs_kept: bool) -> Result<(), StorageError> {
-        for copy in self.store.copies()? {
-            let (path, incarnation) = (copy.dir.display(), copy.incarnation);
-            let free_bytes = self.store.disk_free_bytes()?;
-            let members = self.shards.ids().map(|id| self.shards.member_in(id));
-            let incomplete_shards =
-                members.filter(|member| !member.is_some_and(|it| has_all_data(it, &copy))).count();
-            if incomplete_shards == 0 && self.is_another_active() {
-                self.store.remove_copy(&copy)?;
-                tracing::info!(
-                    copy = %path,
-                    incarnation,
-                    "the region has all data again: removed the copy of this node's old data"
-                );
-            } else if free_bytes < self.reserve_bytes {
-                self.store.remove_copy(&copy)?;
-                tracing::warn!(
-                    copy = %path,
-                    incarnation,
-                    free_bytes,
-                    "the disk is nearly full: removed the copy of this node's old data; keep the \
-                     other regions running until this one is active again"
-                );
-            } else if logs_kept {
-                tracing::info!(
-                    copy = %path,
-                    incarnation,
-                    own_bytes = copy.reclaimable_bytes()?,
-                    incomplete_shards,
-                    "keeping the copy of this node's old data until the region has all data again \
-                     and another region is active"
-                );
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether another region has the data of this one, or soon will.
-    fn is_another_active(&self) -> bool {
-        let peers = self.shards.topology().peers();
-        peers.iter().any(|peer| peer.member().state == MemberState::Active)
-    }
+/// Whether another region has the data of this one, or soon will.
+fn is_another_active(shards: &Shards) -> bool {
+    let peers = shards.topology().peers();
+    peers.iter().any(|peer| peer.member().state == MemberState::Active)
 }
 
 /// Whether a shard has the data of all other regions again, in the incarnation that followed the

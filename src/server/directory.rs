@@ -6,17 +6,17 @@
 //! * The Raft log and the data store record the same directory id, so that neither can be replaced
 //!   alone.
 
-use std::{fs, io, path::Path, sync::Arc, time::Duration};
+use std::{fs, io, path::Path, time::Duration};
 
 use anyhow::Context;
 use tombolo_core::{ShardId, roster::Roster};
 use tombolo_encryption::Keyring;
 use tombolo_raftlog::{Identity, RaftLog};
-use tombolo_shard::{Headroom, Role, catalog::Topology};
+use tombolo_shard::{Headroom, Role, Shards, catalog::Topology};
 use tombolo_storage::{ShardStore, StorageError, Store};
 use tombolo_tasks::{Failure, Worker};
 
-use crate::{assignment, config::Config, copies::CopyRetention, detach, refusal::refuse};
+use crate::{assignment, config::Config, copies, detach, refusal::refuse};
 
 /// Time between two measurements of the free disk space.
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
@@ -263,18 +263,15 @@ pub(crate) fn measure_free_space(store: &Store, headroom: &Headroom) -> io::Resu
 
 /// Periodically measures the free disk space, and removes copies of old data that are no longer
 /// needed or that take up too much space.
-pub(crate) async fn watch_disk(
-    store: Store,
-    headroom: Arc<Headroom>,
-    copies: CopyRetention,
-    worker: Worker,
-) {
+pub(crate) async fn watch_disk(store: Store, shards: Shards, worker: Worker) {
     let mut worker = worker.every(DISK_INTERVAL);
     let mut tick_numbers = (0..KEPT_COPIES_LOG_TICKS).cycle();
     while let Some(pass) = worker.next_pass().await {
-        let (copies, logs_kept) = (copies.clone(), tick_numbers.next() == Some(0));
-        let applied = tombolo_tasks::blocking(move || copies.apply(logs_kept)).await;
+        let logs_kept = tick_numbers.next() == Some(0);
+        let replicas = shards.clone();
+        let applied =
+            tombolo_tasks::blocking(move || copies::remove_unneeded(&replicas, logs_kept)).await;
         pass.check("check or remove the copies of old data", applied.map_err(Failure::new));
-        pass.check("read the free disk space", measure_free_space(&store, &headroom));
+        pass.check("read the free disk space", measure_free_space(&store, shards.headroom()));
     }
 }

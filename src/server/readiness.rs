@@ -20,7 +20,9 @@ use tombolo_core::{NodeId, ShardId};
 use tombolo_raftlog::RaftLog;
 use tombolo_service::http::Checks;
 use tombolo_shard::{Role, Shard, Shards};
-use tombolo_tasks::{Tasks, Worker};
+use tombolo_tasks::Worker;
+
+use crate::{assignment, config::Config};
 
 /// How often the gRPC health service is updated.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,33 +31,46 @@ const FOUNDING_TIME: Duration = Duration::from_secs(3);
 /// The names under which the gRPC health service reports readiness.
 const HEALTH_SERVICES: [&str; 2] = ["", "tombolo.v1.KvService"];
 
-/// Adds the checks of this node. They fail after `timeout` without a message from the leader or a
-/// majority, or when a write to the Raft log takes longer.
-pub(crate) fn add_checks(checks: &Checks, shards: &Shards, log: &RaftLog, timeout: Duration) {
+/// The checks of this node.
+pub(crate) fn checks(config: &Config, shards: &Shards, log: &RaftLog) -> Checks {
+    let checks = Checks::default();
+    let timeout = config.raft.election_timeout_max * 2;
     let all = shards.clone();
-    let check = move || {
-        // A departing replica loses contact with its leader before the roster shows that it has left.
-        let staying = all.local_replicas().filter(|it| all.role(it.id()) == Role::Staying);
-        let needed =
-            staying.filter(|it| !it.is_retired() && !is_newly_opened_child(&all, it, timeout));
-        check_groups(&Vec::from_iter(needed.map(|it| it.group().clone())), timeout)
-    };
-    checks.add("raft", Box::new(check));
+    checks.add("raft", Box::new(move || check_raft(&all, timeout)));
     let all = shards.clone();
     let failure = move || all.local_replicas().find_map(|it| it.group().failure());
     checks.add("replicas", Box::new(move || failure().map_or(Ok(()), Err)));
     let log = log.clone();
-    checks.add(
-        "log",
-        Box::new(move || {
-            let age = log.metrics().write_age;
-            match log.failed() {
-                Some(failure) => Err(failure),
-                None if timeout < age => Err(format!("a write has taken {} s", age.as_secs())),
-                None => Ok(()),
-            }
-        }),
-    );
+    checks.add("log", Box::new(move || check_log(&log, timeout)));
+    add_vote_check(&checks, shards.clone(), assignment::has_joined(&config.data_dir));
+    let all = shards.clone();
+    checks.add("data", Box::new(move || check_data(&all)));
+    add_founding_check(&checks, shards.clone());
+    let (local, text) = (Arc::clone(shards.topology()), "an operator has drained this node");
+    let is_drained = move || if local.is_drained() { Err(text.to_owned()) } else { Ok(()) };
+    checks.add("drained", Box::new(is_drained));
+    let tasks = shards.tasks().clone();
+    checks.add("tasks", Box::new(move || tasks.failure().map_or(Ok(()), Err)));
+    checks
+}
+
+/// Fails after `timeout` without a message from the leader or a majority.
+fn check_raft(shards: &Shards, timeout: Duration) -> Result<(), String> {
+    // A departing replica loses contact with its leader before the roster shows that it has left.
+    let staying = shards.local_replicas().filter(|it| shards.role(it.id()) == Role::Staying);
+    let needed =
+        staying.filter(|it| !it.is_retired() && !is_newly_opened_child(shards, it, timeout));
+    check_groups(&Vec::from_iter(needed.map(|it| it.group().clone())), timeout)
+}
+
+/// Fails if the Raft log has failed, or while a write to it takes longer than `timeout`.
+fn check_log(log: &RaftLog, timeout: Duration) -> Result<(), String> {
+    let age = log.metrics().write_age;
+    match log.failed() {
+        Some(failure) => Err(failure),
+        None if timeout < age => Err(format!("a write has taken {} s", age.as_secs())),
+        None => Ok(()),
+    }
 }
 
 /// Whether a running node has just opened this child, whose first election may not have ended.
@@ -64,16 +79,11 @@ fn is_newly_opened_child(shards: &Shards, shard: &Shard, timeout: Duration) -> b
     is_child && shards.has_caught_up() && shard.age() <= timeout
 }
 
-/// Adds a check that fails for good when a background task has failed.
-pub(crate) fn add_task_check(checks: &Checks, tasks: Tasks) {
-    checks.add("tasks", Box::new(move || tasks.failure().map_or(Ok(()), Err)));
-}
-
 /// Adds a check that fails until this node votes in all shards in which it should. Otherwise, other nodes
 /// could be stopped too early. With `has_joined`, the node must first learn which ones these are.
 ///
 /// With placement, it only delays a starting node in a region whose nodes all host every shard.
-pub(crate) fn add_vote_check(checks: &Checks, shards: Shards, has_joined: bool) {
+fn add_vote_check(checks: &Checks, shards: Shards, has_joined: bool) {
     let has_passed = AtomicBool::new(false);
     let check = move || {
         let (has_caught_up, roster) = (shards.has_caught_up(), shards.roster());
@@ -98,31 +108,23 @@ fn gets_all_shards(roster: &Roster, node: NodeId) -> bool {
     is_small && !roster.placement.is_paused && !roster.is_leaving(node)
 }
 
-/// Adds a check that fails until the node has caught up after its start, and while the region has only a
-/// part of a backup. A node that has not caught up cannot know the latter.
-pub(crate) fn add_data_check(checks: &Checks, shards: Shards) {
+/// Fails until the node has caught up after its start, and while the region has only a part of a backup.
+/// A node that has not caught up cannot know the latter.
+fn check_data(shards: &Shards) -> Result<(), String> {
     const RESTORING: &str =
         "a backup is being restored; if `tombolo backup restore` was interrupted, repeat it";
-    let check = move || {
-        if !shards.has_caught_up() {
-            return Err("this node has not caught up with its region since it started".to_owned());
-        }
-        if shards
-            .local_replicas()
-            .any(|it| it.restore().is_running() && shards.role(it.id()).is_host())
-        {
-            Err(RESTORING.to_owned())
-        } else {
-            Ok(())
-        }
-    };
-    checks.add("data", Box::new(check));
+    if !shards.has_caught_up() {
+        return Err("this node has not caught up with its region since it started".to_owned());
+    }
+    let is_restoring =
+        |shard: Shard| shard.restore().is_running() && shards.role(shard.id()).is_host();
+    if shards.local_replicas().any(is_restoring) { Err(RESTORING.to_owned()) } else { Ok(()) }
 }
 
 /// Adds a check that fails until a new region has its first roster. Before that, it has the first release
 /// level, and refuses most features. The roster may wait for all nodes, so a node that has all shards does not wait
 /// for long.
-pub(crate) fn add_founding_check(checks: &Checks, shards: Shards) {
+fn add_founding_check(checks: &Checks, shards: Shards) {
     let caught_up_at = OnceLock::new();
     let check = move || {
         let is_late = || FOUNDING_TIME < caught_up_at.get_or_init(Instant::now).elapsed();

@@ -12,11 +12,9 @@ use super::{
     receiver::{Comparison, Repair, RepairError, SentValues},
 };
 use crate::{
-    channels::LinkChannels,
-    config::ReplicationConfig,
     leader_search::LeaderSearch,
+    links::Links,
     split::{must_split_first, region_behind},
-    status::LinkStatuses,
 };
 
 /// How long a comparison waits for the peer's deletions.
@@ -24,11 +22,7 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 
 /// Compares shards that this node leads with other regions.
 #[derive(Clone)]
-pub struct Comparer {
-    pub(crate) channels: LinkChannels,
-    pub(crate) statuses: Arc<LinkStatuses>,
-    pub(crate) config: ReplicationConfig,
-}
+pub struct Comparer(pub(crate) Links);
 
 /// The differences in one shard of a namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -139,10 +133,10 @@ impl Comparer {
                 source: shard.actor_of(peer),
                 address: address.clone(),
                 namespace: Arc::clone(namespace),
-                channels: self.channels.clone(),
-                statuses: Arc::clone(&self.statuses),
+                channels: self.0.channels(),
+                statuses: self.0.statuses(),
                 limit: None,
-                config: self.config.clone(),
+                config: self.0.config.clone(),
                 accepts_leaver: true,
                 is_optional: false,
                 account: Repair::account_in(shard, namespace.id),

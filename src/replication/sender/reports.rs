@@ -10,13 +10,11 @@ use tombolo_core::{Actor, Members, NamespaceId, RegionId, VersionVector, reports
 use tombolo_proto::internal::v1::{self as pb, pull_response::Body};
 use tombolo_shard::{DirtyNamespaces, Shard};
 
-use super::ChangeSender;
+use super::{ChangeSender, send_urgent};
 use crate::{
     config::{HEARTBEAT_INTERVAL, REPEAT_INTERVAL, STREAM_HEARTBEAT_INTERVAL},
     gate::Payload,
-    split,
-    transfer::{Lane, Outbound},
-    wire,
+    split, wire,
 };
 
 /// Of many idle namespaces, this many take turns to repeat their reports in each pass.
@@ -122,7 +120,7 @@ impl ChangeSender {
                 if subscription.closed.is_some()
                     && std::mem::take(&mut subscription.reports.is_announced)
                 {
-                    send(&self.outbound, Body::Heartbeat(heartbeat(shard, namespace)));
+                    send_urgent(&self.outbound, Body::Heartbeat(heartbeat(shard, namespace)));
                 }
                 continue;
             }
@@ -148,7 +146,7 @@ impl ChangeSender {
             match self.gate.release(namespace, subscription.asked, Payload::Reports, bytes) {
                 Ok(stamp) => {
                     heartbeat.stamp = wire::encode_stamp(stamp);
-                    send(&self.outbound, Body::Heartbeat(heartbeat));
+                    send_urgent(&self.outbound, Body::Heartbeat(heartbeat));
                     let told = &mut subscription.reports;
                     (told.last, told.is_announced, told.may_be_dropped) =
                         (Some((reports, now)), true, !is_caught_up);
@@ -162,7 +160,7 @@ impl ChangeSender {
         let is_silent = now.duration_since(self.last_heartbeat_at) >= interval;
         if !self.subscriptions.is_empty() && (self.outbound.takes_heartbeat() || is_silent) {
             self.last_heartbeat_at = now;
-            send(&self.outbound, Body::Heartbeat(heartbeat(shard, NamespaceId::CATALOG)));
+            send_urgent(&self.outbound, Body::Heartbeat(heartbeat(shard, NamespaceId::CATALOG)));
         }
     }
 
@@ -202,7 +200,7 @@ impl ChangeSender {
                 )
             {
                 confirmed.stamp = wire::encode_stamp(stamp);
-                send(&self.outbound, Body::Confirmations(confirmed));
+                send_urgent(&self.outbound, Body::Confirmations(confirmed));
             }
         }
     }
@@ -219,8 +217,4 @@ pub(super) fn heartbeat(shard: &Shard, namespace: NamespaceId) -> pb::Heartbeat 
         split: split::state_of(shard).filter(|_| topology.splits.must_split(shard.id())),
         ..pb::Heartbeat::default()
     }
-}
-
-fn send(outbound: &Outbound<pb::PullResponse>, body: Body) {
-    outbound.push(Lane::Urgent, None, pb::PullResponse { body: Some(body) });
 }

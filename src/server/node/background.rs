@@ -1,20 +1,15 @@
 //! The background tasks of a node's shards and disk.
 
-use std::sync::Arc;
-
 use tombolo_service::{Backend, clean_up_commits, copy_marks, settle_with_functions};
-use tombolo_shard::Shards;
 use tombolo_upkeep::{Backfill, CollectConfig, Collector, Scrubber};
 
-use super::{Node, start::Data};
-use crate::{
-    config::Config, copies::CopyRetention, detach, directory, encryption::Renewal, roster_file,
-};
+use super::Node;
+use crate::{config::Config, detach, directory, encryption::Renewal, roster_file};
 
 impl Node {
     /// Starts the tasks that remove, check and measure data.
-    pub(super) fn start_maintenance(&self, config: &Config, data: &Data, backend: &Backend) {
-        let (tasks, shards, stop) = (&self.tasks, &data.shards, || self.stop_streams.clone());
+    pub(super) fn start_maintenance(&self, config: &Config, backend: &Backend) {
+        let (tasks, shards, stop) = (&self.tasks, self.shards(), || self.stop_streams.clone());
         let interval = config.storage.cleanup_interval;
         tasks.spawn("merge functions", settle_with_functions(backend.values(), interval, stop()));
         tasks.spawn("commits", clean_up_commits(backend.values(), stop()));
@@ -35,11 +30,8 @@ impl Node {
         tasks.spawn("indexes", Backfill::new(shards.clone()).run(stop()));
         tasks.spawn("sizes", shards.clone().measure_sizes(stop()));
         tasks.spawn("erasure", upkeep.purges.run(stop()));
-        let (store, headroom) = (self.store.clone(), Arc::clone(&data.headroom));
-        let reserve_bytes = config.storage.reserve_bytes;
-        let copies = CopyRetention { store: store.clone(), shards: shards.clone(), reserve_bytes };
         let worker = tasks.worker("disk").until(stop());
-        tasks.spawn("disk", directory::watch_disk(store, headroom, copies, worker));
+        tasks.spawn("disk", directory::watch_disk(self.store.clone(), shards.clone(), worker));
     }
 
     /// Starts the tasks that change the keys of an encrypted directory.
@@ -54,17 +46,15 @@ impl Node {
     }
 
     /// Starts the tasks that act on the catalog and the roster.
-    pub(super) fn start_reconcilers(&self, config: &Config, shards: &Shards) {
+    pub(super) fn start_reconcilers(&self, config: &Config) {
+        let shards = self.shards();
         let (tasks, stop) = (&self.tasks, || self.stop_streams.clone());
-        self.spawn_with_catalog(
-            "membership",
-            shards,
-            self.control.catalog.clone().reconcile_membership(stop()),
-        );
-        self.spawn_with_catalog("policies", shards, self.control.policies.clone().run(stop()));
+        let membership = self.control.catalog.clone().reconcile_membership(stop());
+        self.spawn_with_catalog("membership", membership);
+        self.spawn_with_catalog("policies", self.control.policies.clone().run(stop()));
         if detach::is_unfinished(config) {
             let finish = detach::finish(config.clone(), self.control.clone(), stop());
-            self.spawn_with_catalog("detach", shards, finish);
+            self.spawn_with_catalog("detach", finish);
         }
         let applied = shards.catalog_shard().store().watch_roster();
         let (dir, version) = (roster_file::peers_dir(config), shards.roster().version);
@@ -76,15 +66,13 @@ impl Node {
         });
         let (followed, levels_stop, consensus) =
             (self.control.placement.clone(), stop(), self.consensus.clone());
-        self.spawn_with_catalog("levels", shards, async move {
+        self.spawn_with_catalog("levels", async move {
             followed.follow_levels(|level| consensus.write_at(level), levels_stop).await;
         });
         tasks.spawn("replicas", self.supervisor.clone().run(stop()));
         tasks.spawn("regression", shards.clone().spread_regression(stop()));
-        let (behind, catch_up_stop) = (shards.clone(), stop());
-        tasks.spawn("catch-up", async move { behind.catch_up(catch_up_stop).await });
-        let (followed, catalog_stop) = (shards.clone(), stop());
-        tasks.spawn("catalog", async move { followed.follow_catalog(catalog_stop).await });
+        tasks.spawn("catch-up", shards.clone().catch_up(stop()));
+        tasks.spawn("catalog", shards.clone().follow_catalog(stop()));
     }
 
     /// Starts a task that must know all regions. While the catalog is being restored, this node knows
@@ -92,10 +80,9 @@ impl Node {
     fn spawn_with_catalog(
         &self,
         name: &'static str,
-        shards: &Shards,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        let (shards, stop) = (shards.clone(), self.stop_streams.clone());
+        let (shards, stop) = (self.shards().clone(), self.stop_streams.clone());
         self.tasks.spawn(name, async move {
             let restored = shards.catalog_shard().group().wait_until_restored();
             if stop.run_until_cancelled(restored).await == Some(true) {

@@ -101,6 +101,16 @@ impl Ports {
     }
 }
 
+/// The parts of a node that several ports serve.
+pub(super) struct SharedServices {
+    pub(super) backend: Backend,
+    pub(super) links: Links,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) overview: OverviewApi,
+    pub(super) watch: WatchApi,
+    pub(super) namespaces: NamespaceApi,
+}
+
 impl Node {
     /// Starts the overview, which has a service on the Raft, link and client ports.
     pub(super) fn start_overview(
@@ -120,14 +130,7 @@ impl Node {
     }
 
     /// Starts to record the load and the events.
-    pub(super) fn start_activity(
-        &self,
-        config: &Config,
-        backend: &Backend,
-        links: &Links,
-        metrics: &Arc<Metrics>,
-        overview: &OverviewApi,
-    ) -> ActivityApi {
+    fn start_activity(&self, config: &Config, shared: &SharedServices) -> ActivityApi {
         let (log, store, shards) = (self.log.clone(), self.store.clone(), self.shards().clone());
         let disk = Box::new(move || {
             let log = log.metrics();
@@ -140,10 +143,10 @@ impl Node {
             }
         });
         let sources = ActivitySources {
-            metrics: Arc::clone(metrics),
+            metrics: Arc::clone(&shared.metrics),
             tracer: self.traces.tracer(),
-            overview: overview.clone(),
-            links: links.statuses(),
+            overview: shared.overview.clone(),
+            links: shared.links.statuses(),
             machine: Machine {
                 memory_limit_bytes: config.memory_bytes,
                 cpu_limit_cores: crate::config::cpu_limit,
@@ -151,7 +154,7 @@ impl Node {
             },
             files: self.directory_keys.files.clone(),
         };
-        ActivityApi::start(backend.gateway(), sources, &self.stop_streams)
+        ActivityApi::start(shared.backend.gateway(), sources, &self.stop_streams)
     }
 
     /// The port for the other nodes of the region.
@@ -159,10 +162,10 @@ impl Node {
         &self,
         port: Arc<TcpListener>,
         config: &Config,
-        backend: &Backend,
-        (overview, watch): (&OverviewApi, &WatchApi),
+        shared: &SharedServices,
         cluster_key: String,
     ) {
+        let SharedServices { backend, overview, watch, .. } = shared;
         let (fit, checks) = (self.consensus.fit().clone(), Arc::clone(&self.checks));
         let nodes = NodeApi::new(
             backend.nodes(),
@@ -213,22 +216,9 @@ impl Node {
     }
 
     /// The port for other regions.
-    pub(super) fn serve_links(
-        &self,
-        port: TcpListener,
-        config: &Config,
-        backend: &Backend,
-        links: &Links,
-        namespaces: &NamespaceApi,
-        overview: &OverviewApi,
-    ) {
-        let server = LinkServer::new(
-            backend.gateway().shards().clone(),
-            config.replication.clone(),
-            links,
-            config.limits.shared(),
-            self.stop_streams.clone(),
-        );
+    pub(super) fn serve_links(&self, port: TcpListener, config: &Config, shared: &SharedServices) {
+        let SharedServices { backend, links, namespaces, overview, .. } = shared;
+        let server = LinkServer::new(links, config.limits.shared(), self.stop_streams.clone());
         if let Some(address) = port.local_addr().ok().filter(|_| config.replication.dial_only) {
             let (config, stop) = (config.replication.clone(), self.stop_streams.clone());
             self.tasks
@@ -267,10 +257,10 @@ impl Node {
         &self,
         port: TcpListener,
         config: &Config,
-        backend: &Backend,
-        links: &Links,
-        (namespaces, overview, watch, activity): (NamespaceApi, OverviewApi, WatchApi, ActivityApi),
+        shared: &SharedServices,
     ) -> impl ClientService + use<> {
+        let SharedServices { backend, links, namespaces, overview, watch, .. } = shared;
+        let activity = self.start_activity(config, shared);
         let regions = RegionApi::new(backend.regions(), links.statuses(), links.comparer());
         let (health, health_service) = tonic_health::server::health_reporter();
         let checks = Arc::clone(&self.checks);
@@ -283,16 +273,16 @@ impl Node {
         let (admission, auditor) = (Arc::clone(&self.admission), Arc::clone(&self.auditor));
         let stop = self.stop_streams.clone();
         let kv = KvApi::service(backend.values(), admission, auditor, stop, message_bytes_max);
-        let others = Routes::new(WatchServiceServer::new(watch))
+        let others = Routes::new(WatchServiceServer::new(watch.clone()))
             .add_service(ConflictApi::service(backend.values(), message_bytes_max))
             .add_service(ClusterServiceServer::new(self.cluster_api(backend)))
             .add_service(HistoryApi::service(backend.gateway()))
             .add_service(ErasureApi::service(backend.gateway()))
             .add_service(DebugServiceServer::new(self.debug.clone()))
             .add_service(RegionServiceServer::new(regions))
-            .add_service(OverviewServiceServer::new(overview))
+            .add_service(OverviewServiceServer::new(overview.clone()))
             .add_service(ActivityServiceServer::new(activity))
-            .add_service(NamespaceServiceServer::new(namespaces))
+            .add_service(NamespaceServiceServer::new(namespaces.clone()))
             .add_service(AccessApi::service(backend.gateway()))
             .add_service(BackupApi::service(backend.gateway(), backend.snapshots()))
             .add_service(health_service.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX))

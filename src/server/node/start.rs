@@ -18,7 +18,7 @@ use tombolo_replication::{LinkMetrics, Links};
 use tombolo_service::{
     Access, Admission, Auditor, Backend, EncryptionMetrics, Gateway, MemoryMetrics, MergeMetrics,
     NamespaceApi, NodeChannels, PlacementMetrics, SplitMetrics, TlsMetrics, UserLimits, WatchApi,
-    http, metrics::Metrics,
+    metrics::Metrics,
 };
 use tombolo_shard::{Clock, Headroom, Shard, Shards};
 use tombolo_storage::Store;
@@ -27,7 +27,7 @@ use tombolo_tasks::Tasks;
 use super::{
     Node, SetLogFilter, load_cluster_keys, open_clock_offset,
     place::{consensus_config, find_nodes, has_own_writes, settle_join, topology},
-    ports::Ports,
+    ports::{Ports, SharedServices},
 };
 use crate::{
     assignment, ballast,
@@ -129,7 +129,7 @@ impl Node {
             ),
             control,
             clock: Arc::clone(&data.clock),
-            checks: Arc::new(readiness_checks(config, data)),
+            checks: Arc::new(readiness::checks(config, &data.shards, &data.log)),
             access,
             admission: Admission::new(Arc::clone(metrics), &config.limits),
             security,
@@ -159,10 +159,12 @@ impl Node {
         metrics: Arc<Metrics>,
         set_log_filter: SetLogFilter,
     ) -> anyhow::Result<()> {
-        let shards = &data.shards;
-        let links =
-            Links::new(self.control.clone(), config.replication.clone(), self.security.clone())
-                .traced_by(self.traces.tracer());
+        let links = Links::new(
+            self.control.clone(),
+            config.replication.clone(),
+            self.security.clone(),
+            self.traces.tracer(),
+        );
         let gateway = Gateway::new(
             self.control.clone(),
             NodeChannels::new(self.security.to_region(&config.region)),
@@ -178,62 +180,50 @@ impl Node {
         let stop = self.stop_streams.clone();
         let watch =
             WatchApi::start(backend.gateway(), config.watch.clone(), Arc::clone(&metrics), stop);
+        let namespaces = NamespaceApi::new(backend.values(), overview.clone());
+        let shared = SharedServices { backend, links, metrics, overview, watch, namespaces };
 
         // Raft first: elections need it.
-        self.serve_raft(ports.raft, config, &backend, (&overview, &watch), keys.secret());
+        self.serve_raft(ports.raft, config, &shared, keys.secret());
         if assignment::is_new_region(&config.data_dir) {
             let confirmed = self.consensus.confirm_region(NEW_REGION_PAUSE).await;
             confirmed.map_err(anyhow::Error::msg)?;
             assignment::confirm_region(&config.data_dir)?;
         }
-        let namespaces = NamespaceApi::new(backend.values(), overview.clone());
-        self.serve_links(ports.link, config, &backend, &links, &namespaces, &overview);
-        let activity = self.start_activity(config, &backend, &links, &metrics, &overview);
-        let service = self.serve_clients(
-            ports.client,
-            config,
-            &backend,
-            &links,
-            (namespaces, overview.clone(), watch, activity),
-        );
-        let registry = self.registry(metrics, &backend, &links, overview);
+        self.serve_links(ports.link, config, &shared);
+        let service = self.serve_clients(ports.client, config, &shared);
+        let registry = self.registry(&shared);
         if let Some(log) = &self.audit_log {
             log.record(Event::of_node("NodeStarted"));
         }
-        let memory = backend.gateway().memory().clone();
+        let memory = shared.backend.gateway().memory().clone();
         self.serve_http(ports.http, config, registry, set_log_filter, service, memory);
 
-        links.start(&self.stop_streams);
+        shared.links.start(&self.stop_streams);
         if data.states_join {
             let (consensus, stop) = (self.consensus.clone(), self.stop_streams.clone());
-            self.tasks.spawn("join", settle_join(consensus, shards.clone(), stop));
+            self.tasks.spawn("join", settle_join(consensus, self.shards().clone(), stop));
         }
-        self.start_maintenance(config, data, &backend);
+        self.start_maintenance(config, &shared.backend);
         self.start_key_changes();
-        self.start_reconcilers(config, shards);
+        self.start_reconcilers(config);
         Ok(())
     }
 
     /// The metrics of all parts.
-    fn registry(
-        &self,
-        metrics: Arc<Metrics>,
-        backend: &Backend,
-        links: &Links,
-        overview: tombolo_service::OverviewApi,
-    ) -> Registry {
-        let gateway = backend.gateway();
-        let shards = gateway.shards();
+    fn registry(&self, shared: &SharedServices) -> Registry {
+        let SharedServices { backend, links, metrics, overview, .. } = shared;
+        let shards = self.shards();
         let mut registry = Registry::default();
-        registry.register_collector(Box::new(metrics));
-        registry.register_collector(Box::new(MemoryMetrics(gateway.memory().clone())));
+        registry.register_collector(Box::new(Arc::clone(metrics)));
+        registry.register_collector(Box::new(MemoryMetrics(backend.gateway().memory().clone())));
         registry.register_collector(Box::new(self.consensus.clone()));
         let link_metrics = LinkMetrics { links: links.statuses(), shards: shards.clone() };
         registry.register_collector(Box::new(link_metrics));
         registry.register_collector(Box::new(shards.clone()));
         registry.register_collector(Box::new(self.control.upkeep.clone()));
         registry.register_collector(Box::new(PlacementMetrics(self.control.clone())));
-        registry.register_collector(Box::new(SplitMetrics(overview)));
+        registry.register_collector(Box::new(SplitMetrics(overview.clone())));
         registry.register_collector(Box::new(self.log.clone()));
         registry.register_collector(Box::new(self.store.clone()));
         registry.register_collector(Box::new(MergeMetrics::of(&backend.values())));
@@ -249,14 +239,13 @@ impl Node {
 }
 
 /// The data of a node, with its running Raft groups.
-pub(super) struct Data {
+struct Data {
     log: RaftLog,
     store: Store,
     directory_id: String,
     consensus: Consensus,
     clock: Arc<Clock>,
-    pub(super) headroom: Arc<Headroom>,
-    pub(super) shards: Shards,
+    shards: Shards,
     /// Whether this node tells the others that its region joins a cluster.
     states_join: bool,
 }
@@ -303,7 +292,7 @@ impl Data {
         let _ = directory::measure_free_space(&store, &headroom);
         let group =
             consensus.group(topology.catalog_shard()).context("the catalog has no Raft group")?;
-        let catalog = Shard::new(group, clock.clone(), headroom.clone(), topology, Arc::default());
+        let catalog = Shard::new(group, clock.clone(), headroom, topology, Arc::default());
         let shards = Shards::new(catalog, consensus.groups(), tasks.group()).with_roster(roster);
         consensus.follow(&shards.watch_located_nodes());
 
@@ -314,21 +303,8 @@ impl Data {
             // Clients are refused until it can be read.
             tombolo_log::error!(%error, "cannot read users, roles and tokens");
         }
-        Ok(Self { log, store, directory_id, consensus, clock, headroom, shards, states_join })
+        Ok(Self { log, store, directory_id, consensus, clock, shards, states_join })
     }
-}
-
-fn readiness_checks(config: &Config, data: &Data) -> http::Checks {
-    let (checks, Data { log, shards, .. }) = (http::Checks::default(), data);
-    readiness::add_checks(&checks, shards, log, config.raft.election_timeout_max * 2);
-    readiness::add_vote_check(&checks, shards.clone(), assignment::has_joined(&config.data_dir));
-    readiness::add_data_check(&checks, shards.clone());
-    readiness::add_founding_check(&checks, shards.clone());
-    let (local, text) = (Arc::clone(shards.topology()), "an operator has drained this node");
-    let is_drained = move || if local.is_drained() { Err(text.to_owned()) } else { Ok(()) };
-    checks.add("drained", Box::new(is_drained));
-    readiness::add_task_check(&checks, shards.tasks().clone());
-    checks
 }
 
 /// Starts the audit log, unless the configuration disables it.
