@@ -59,14 +59,11 @@ pub(crate) fn load(
     Ok(if applied.version < copy.version { Arc::new(copy) } else { applied })
 }
 
-/// The roster in the file.
+/// The roster in the file. A file that cannot be read counts as missing: the data and the other nodes have
+/// the roster, too.
 pub(crate) fn stored(config: &Config) -> Option<Roster> {
-    read(&peers_dir(config).join(FILE))
-}
-
-/// A file that cannot be read counts as missing: the data and the other nodes have the roster, too.
-fn read(file: &Path) -> Option<Roster> {
-    let problem = match fs::read(file) {
+    let file = peers_dir(config).join(FILE);
+    let problem = match fs::read(&file) {
         Ok(bytes) => match Roster::from_bytes(bytes.into()) {
             Ok(roster) => return Some(roster),
             Err(error) => error.to_string(),

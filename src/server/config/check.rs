@@ -104,7 +104,6 @@ fn is_name(text: &str, max: usize) -> bool {
 pub(super) fn relations(config: &Config, origin: &dyn Fn(&str) -> Option<Origin>) -> Vec<Problem> {
     let mut report = Report { origin, problems: Vec::new() };
     check_members(config, &mut report);
-    check_home_region(config, &mut report);
     check_cluster_keys(config, &mut report);
     let mut add = |key: &str, problem: String, action: &str| report.add(key, problem, action);
     config.access.check(has_key(config), config.tls.is_required(), &mut add);
@@ -161,7 +160,8 @@ impl Report<'_> {
     }
 }
 
-/// Checks that this node and its region are listed, and that ids, names and addresses are unique.
+/// Checks that this node, its region and the catalog's home are listed, and that ids, names and addresses
+/// are unique.
 fn check_members(config: &Config, report: &mut Report<'_>) {
     let nodes = || config.nodes.iter().enumerate();
     let regions = || config.regions.iter().enumerate();
@@ -229,16 +229,10 @@ fn check_members(config: &Config, report: &mut Report<'_>) {
             .map(|(key, address)| (key.to_owned(), address.to_owned())),
         "bind each service to its own port",
     );
-}
-
-fn check_home_region(config: &Config, report: &mut Report<'_>) {
     let home = &config.catalog.home;
     if config.regions.iter().all(|region| region.name != *home) {
-        report.add(
-            "catalog.home",
-            format!("no [[regions]] entry has name = \"{home}\""),
-            "set one of the regions, the same on every node",
-        );
+        let problem = format!("no [[regions]] entry has name = \"{home}\"");
+        report.add("catalog.home", problem, "set one of the regions, the same on every node");
     }
 }
 

@@ -298,12 +298,8 @@ impl Layers {
                     self.add_table(&prefix, &prefix, spans, table, origin_at);
                 }
                 (None, _, _) if pattern.is_empty() && keys::is_section(name) => {
-                    self.report(
-                        &path,
-                        origin,
-                        "is a section",
-                        format!("write [{name}] above its keys"),
-                    );
+                    let action = format!("write [{name}] above its keys");
+                    self.report(&path, origin, "is a section", action);
                 }
                 (None, _, _) => self.report_unknown(&path, &key_path, origin),
             }
@@ -343,17 +339,15 @@ impl Layers {
     }
 
     fn add_set(&mut self, text: &str) {
-        // The key may be misspelled.
-        let may_be_secret = |path: &str| keys::nearest(path).is_some_and(is_secret);
-        let shown = match text.split_once('=') {
-            Some((path, _)) if may_be_secret(path.trim()) => format!("{}=(hidden)", path.trim()),
-            Some(_) | None => text.to_owned(),
+        let Some((path, value)) = text.split_once('=') else {
+            let origin = Origin::Set(text.to_owned());
+            return self.report(text, origin, "missing `=`", "write --set section.key=value");
         };
-        let origin = Origin::Set(shown);
-        match text.split_once('=') {
-            Some((path, value)) => self.add_text(path.trim(), value.trim(), origin),
-            None => self.report(text, origin, "missing `=`", "write --set section.key=value"),
-        }
+        let path = path.trim();
+        // The key may be misspelled.
+        let may_be_secret = keys::nearest(path).is_some_and(is_secret);
+        let shown = if may_be_secret { format!("{path}=(hidden)") } else { text.to_owned() };
+        self.add_text(path, value.trim(), Origin::Set(shown));
     }
 
     /// Adds a value that is given as text: a TOML value if it can be parsed, otherwise a string.
@@ -367,13 +361,8 @@ impl Layers {
         }
         let list = path.split(['.', '[']).next().and_then(keys::find);
         if let Some(list) = list.filter(|key| matches!(key.kind, Kind::Tables)) {
-            self.report(
-                path,
-                origin,
-                format!("the list {} can only be set in the file", list.path),
-                "set it in the file given by --config",
-            );
-            return;
+            let problem = format!("the list {} can only be set in the file", list.path);
+            return self.report(path, origin, problem, "set it in the file given by --config");
         }
         let Some(key) = keys::find(path) else {
             if keys::is_section(path) {
@@ -481,15 +470,14 @@ impl Layers {
     /// Lets `detach_as` override the settings that tie a copy to its original. Its certificates stay valid.
     fn add_detachment(&mut self) {
         let Some(origin) = self.origins.get("detach_as").cloned() else { return };
-        let text = |path| self.values.get(path).and_then(Value::as_str);
         if !self.is_set("tls.domain")
-            && text("tls.domain") == text("detach_as").map(default_domain).as_deref()
+            && self.text("tls.domain") == self.text("detach_as").map(default_domain).as_deref()
         {
             let action = "choose another name for the copy; if the certificate was made for the copy, \
                           set tls.domain";
             self.report("detach_as", origin.clone(), "is the cluster in tls.cert", action);
         }
-        let original = self.values.get("cluster_id").and_then(Value::as_str);
+        let original = self.text("cluster_id");
         if let Some(domain) = original.filter(|_| self.is_set("tls.cert")).map(default_domain) {
             self.add_default("tls.domain", domain.into());
         }
@@ -511,8 +499,12 @@ impl Layers {
             || self.origins.get(path).is_some_and(|origin| *origin != Origin::Default)
     }
 
+    fn text(&self, path: &str) -> Option<&str> {
+        self.values.get(path)?.as_str()
+    }
+
     fn data_dir(&self) -> PathBuf {
-        self.values.get("data_dir").and_then(Value::as_str).unwrap_or_default().into()
+        self.text("data_dir").unwrap_or_default().into()
     }
 
     /// Takes the number of shards from the data, unless a layer sets it: the default is only for new
@@ -554,10 +546,10 @@ impl Layers {
             // Without its lists, each node would create a region of its own.
             return Ok(joins);
         }
-        let text = |path: &str| self.values.get(path).and_then(Value::as_str);
-        let certificate = text("tls.cert")
-            .and_then(|cert| CertifiedNode::read(Path::new(cert), text("tls.domain")));
-        let region = text("region").filter(|_| self.problems.is_empty());
+        let certificate = self
+            .text("tls.cert")
+            .and_then(|cert| CertifiedNode::read(Path::new(cert), self.text("tls.domain")));
+        let region = self.text("region").filter(|_| self.problems.is_empty());
         let assignment = Assignment::of_new_region(certificate, region);
         if needs_lists && !joins {
             self.check_founder(assignment.node_id);
@@ -625,20 +617,17 @@ impl Layers {
 
     /// Derives the addresses of this node from those that it binds.
     fn add_own_addresses(&mut self) {
-        let text = |values: &Values, path: &str| {
-            values.get(path).and_then(Value::as_str).map(str::to_owned)
-        };
         let own_id = self.values.get("node_id").cloned();
-        let advertised = text(&self.values, "advertise");
+        let advertised = self.text("advertise").map(str::to_owned);
         let len = self.list_lens.get("nodes").copied().unwrap_or_default();
         let own = (0..len)
             .find(|index| self.values.get(&format!("nodes[{index}].id")) == own_id.as_ref());
         let Some(own) = own else { return };
         for port in ["client", "raft", "link", "http"] {
-            let Some(bound) = text(&self.values, &format!("listen.{port}")) else { continue };
+            let Some(bound) = self.text(&format!("listen.{port}")) else { continue };
             let address = match (&advertised, bound.rsplit_once(':')) {
                 (Some(host), Some((_, port))) => format!("{host}:{port}"),
-                (Some(_) | None, _) => bound,
+                (Some(_) | None, _) => bound.to_owned(),
             };
             self.values.insert(format!("nodes[{own}].{port}"), Value::String(address));
         }
