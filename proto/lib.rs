@@ -8,6 +8,8 @@
 #[doc(hidden)]
 pub mod unary;
 
+pub use tombolo_handlers::handlers;
+
 /// The public API.
 pub mod v1 {
     include!("generated/tombolo.v1.rs");

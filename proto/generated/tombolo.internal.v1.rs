@@ -1070,7 +1070,7 @@ pub mod raft_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RaftServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait RaftService: std::marker::Send + std::marker::Sync + 'static {
         /// The first request to a node. Returns its directory id and the groups that it has state of.
         async fn hello(
@@ -2209,7 +2209,7 @@ pub mod question_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with QuestionServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait QuestionService: std::marker::Send + std::marker::Sync + 'static {
         /// Answers one question for several shards. May be repeated.
         async fn ask_shards(
@@ -2694,7 +2694,7 @@ pub mod pin_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with PinServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait PinService: std::marker::Send + std::marker::Sync + 'static {
         /// Server streaming response type for the PinShards method.
         type PinShardsStream: tonic::codegen::tokio_stream::Stream<
@@ -3059,7 +3059,7 @@ pub mod head_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with HeadServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait HeadService: std::marker::Send + std::marker::Sync + 'static {
         /// Server streaming response type for the FollowHeads method.
         type FollowHeadsStream: tonic::codegen::tokio_stream::Stream<
@@ -3916,7 +3916,7 @@ pub mod node_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with NodeServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait NodeService: std::marker::Send + std::marker::Sync + 'static {
         /// Confirms leadership and returns an index that covers every write acknowledged before the call, so that the
         /// caller can serve a linearizable read from its own replica.
@@ -5266,7 +5266,7 @@ pub mod link_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with LinkServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait LinkService: std::marker::Send + std::marker::Sync + 'static {
         /// Server streaming response type for the Pull method.
         type PullStream: tonic::codegen::tokio_stream::Stream<
@@ -6436,7 +6436,7 @@ pub mod holder_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with HolderServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait HolderService: std::marker::Send + std::marker::Sync + 'static {
         /// Executes a client's write in the home of its keys.
         async fn forward_write(
@@ -7605,7 +7605,7 @@ pub mod node_summary_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with NodeSummaryServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait NodeSummaryService: std::marker::Send + std::marker::Sync + 'static {
         async fn summarize_node(
             &self,
@@ -7915,7 +7915,7 @@ pub mod region_summary_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RegionSummaryServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait RegionSummaryService: std::marker::Send + std::marker::Sync + 'static {
         /// Returns the report of this region, or passes on that of a third one.
         async fn summarize_region(

@@ -1498,7 +1498,7 @@ pub mod kv_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with KvServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait KvService: std::marker::Send + std::marker::Sync + 'static {
         /// Returns the live versions of one key. For an absent key, `versions` is empty, and `context` covers its
         /// deletion.
@@ -2848,7 +2848,7 @@ pub mod watch_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with WatchServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait WatchService: std::marker::Send + std::marker::Sync + 'static {
         /// Server streaming response type for the Watch method.
         type WatchStream: tonic::codegen::tokio_stream::Stream<
@@ -4368,7 +4368,7 @@ pub mod cluster_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ClusterServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait ClusterService: std::marker::Send + std::marker::Sync + 'static {
         /// Returns what a client needs for routing: nodes, shards and their leaders.
         async fn get_cluster(
@@ -6053,7 +6053,7 @@ pub mod backup_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with BackupServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait BackupService: std::marker::Send + std::marker::Sync + 'static {
         /// Takes a snapshot of every shard, so that together they have all or nothing of each commit. It may delay commits
         /// over several shards for a moment, also in other regions, and waits for the parts that are on their way.
@@ -8017,7 +8017,7 @@ pub mod region_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RegionServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait RegionService: std::marker::Send + std::marker::Sync + 'static {
         async fn list_regions(
             &self,
@@ -9988,7 +9988,7 @@ pub mod overview_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with OverviewServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait OverviewService: std::marker::Send + std::marker::Sync + 'static {
         /// Returns the problems, regions and links of the cluster, without keys or values. Needs the grant `observe`.
         ///
@@ -11672,7 +11672,7 @@ pub mod namespace_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with NamespaceServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait NamespaceService: std::marker::Send + std::marker::Sync + 'static {
         async fn create_namespace(
             &self,
@@ -13305,7 +13305,7 @@ pub mod conflict_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ConflictServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait ConflictService: std::marker::Send + std::marker::Sync + 'static {
         /// Lists the entries of a namespace in the region's ledger, newest first, without values.
         async fn list_conflicts(
@@ -14577,7 +14577,7 @@ pub mod access_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AccessServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait AccessService: std::marker::Send + std::marker::Sync + 'static {
         async fn create_user(
             &self,
@@ -15675,7 +15675,7 @@ pub mod history_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with HistoryServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait HistoryService: std::marker::Send + std::marker::Sync + 'static {
         /// Returns the writes of a key that this region's change log, its ledger and the key's record still have.
         /// The change log has no index by key, so one call searches a bounded part of it, from the newest change.
@@ -16008,7 +16008,7 @@ pub mod debug_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with DebugServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait DebugService: std::marker::Send + std::marker::Sync + 'static {
         /// Returns the configuration, the metrics and the recent log lines of the node that is called, without secrets,
         /// keys or values. It needs no quorum.
@@ -16802,7 +16802,7 @@ pub mod activity_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ActivityServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait ActivityService: std::marker::Send + std::marker::Sync + 'static {
         /// Returns request rates and latencies, the CPU, memory and disk of each node, and the busiest shards. Needs the grant
         /// `observe`.
@@ -17578,7 +17578,7 @@ pub mod erasure_service_server {
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ErasureServiceServer.
-    #[async_trait]
+    #[crate::handlers]
     pub trait ErasureService: std::marker::Send + std::marker::Sync + 'static {
         /// Deletes the keys in this region, and records an erasure, which all regions then carry out. It also removes what
         /// other regions have written to the keys until now. Later writes are kept. Safe to repeat.

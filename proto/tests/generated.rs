@@ -27,7 +27,8 @@ fn check(source: &str, files: &[&str], folder: &str, extras: fn(&FileDescriptorS
         let mut expected = std::fs::read(&generated).expect("read");
         if source == "." && generated.extension().is_some_and(|extension| extension == "rs") {
             let modules = str::from_utf8(&expected).expect("text").split_inclusive("pub mod ");
-            expected = String::from_iter(modules.map(with_shared_unary_calls)).into_bytes();
+            let text = String::from_iter(modules.map(with_shared_unary_calls));
+            expected = text.replace("#[async_trait]", "#[crate::handlers]").into_bytes();
         }
         let is_current = || std::fs::read(&committed).is_ok_and(|it| it == expected);
         // A new modification time would make cargo compile every crate again.

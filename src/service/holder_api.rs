@@ -78,7 +78,7 @@ impl HolderApi {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl HolderService for HolderApi {
     async fn forward_write(
         &self,

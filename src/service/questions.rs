@@ -112,7 +112,7 @@ impl QuestionApi {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl QuestionService for QuestionApi {
     type AskManyStream = BoxStream<'static, Result<AskManyResponse, Status>>;
 

@@ -38,7 +38,7 @@ fn unknown<T>() -> Reply<T> {
     Err(Status::unimplemented("unknown call"))
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl NodeService for OldNode {
     async fn probe(&self, _: Request<pb::ProbeRequest>) -> Reply<pb::ProbeResponse> {
         let Some(level) = self.0 else { return unknown() };

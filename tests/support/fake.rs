@@ -500,7 +500,7 @@ impl Node {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl KvService for Node {
     async fn get(
         &self,
@@ -827,7 +827,7 @@ impl KvService for Node {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl ClusterService for Node {
     async fn get_cluster(
         &self,
@@ -1036,7 +1036,7 @@ fn settle(context: &Bytes) -> Result<v1::Dot, Status> {
     Ok(v1::Dot { region: 1, incarnation: 1, seq: 9 })
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl ConflictService for Node {
     async fn list_conflicts(
         &self,
@@ -1181,7 +1181,7 @@ fn joining_region(name: String) -> v1::Region {
     v1::Region { name, membership, incarnation: 1, number: 2, ..Default::default() }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl RegionService for Node {
     async fn list_regions(
         &self,
@@ -1454,7 +1454,7 @@ impl RegionService for Node {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl NamespaceService for Node {
     async fn create_namespace(
         &self,

@@ -271,7 +271,7 @@ type Answers = stream::BoxStream<'static, Result<pb::AppendsResponse, Status>>;
 type Votes = stream::BoxStream<'static, Result<pb::VotesResponse, Status>>;
 type Chunks = stream::BoxStream<'static, Result<pb::SnapshotChunk, Status>>;
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl RaftService for Server {
     type AppendStream = Answers;
     type HeartbeatsStream = Answers;

@@ -308,7 +308,7 @@ fn encode_user(user: &User, access: &Access) -> pb::User {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl AccessService for AccessApi {
     async fn create_user(
         &self,

@@ -100,7 +100,7 @@ impl ActivityApi {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl ActivityService for ActivityApi {
     async fn get_load(
         &self,

@@ -499,7 +499,7 @@ fn decode_records(namespace: NamespaceId, encoded: Vec<Bytes>) -> Result<Vec<Rec
     Ok(diffs)
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl BackupService for BackupApi {
     type ExportShardStream = ExportStream;
 

@@ -289,7 +289,7 @@ const fn clock_state(state: ClockState) -> pb::ClockState {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl ClusterService for ClusterApi {
     async fn get_cluster(
         &self,

@@ -42,7 +42,7 @@ impl DebugApi {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl DebugService for DebugApi {
     async fn get_debug_info(
         &self,

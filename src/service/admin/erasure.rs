@@ -167,7 +167,7 @@ impl ErasureApi {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl ErasureService for ErasureApi {
     async fn erase(
         &self,

@@ -231,7 +231,7 @@ impl NamespaceApi {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl NamespaceService for NamespaceApi {
     async fn create_namespace(
         &self,

@@ -152,7 +152,7 @@ impl OverviewApi {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl OverviewService for OverviewApi {
     async fn get_overview(
         &self,

@@ -264,7 +264,7 @@ pub(crate) fn is_requested(requested: &str, namespace: &str) -> bool {
     requested.is_empty() || requested == namespace
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl RegionService for RegionApi {
     async fn list_regions(
         &self,

@@ -243,7 +243,7 @@ pub(crate) fn encode_cause(cause: Cause) -> pb::ConflictCause {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl ConflictService for ConflictApi {
     async fn list_conflicts(
         &self,

@@ -59,7 +59,7 @@ impl HistoryApi {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl HistoryService for HistoryApi {
     async fn get_history(
         &self,

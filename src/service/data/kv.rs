@@ -64,7 +64,7 @@ impl KvApi {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl KvService for KvApi {
     async fn get(
         &self,

@@ -137,7 +137,7 @@ impl WatchApi {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl WatchService for WatchApi {
     type WatchStream = Placeholder<pb::WatchResponse>;
 

@@ -179,7 +179,7 @@ fn decode_addresses(addresses: pb::NodeAddresses) -> Addresses {
     Addresses { client, raft, link, http }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl NodeService for NodeApi {
     async fn read_index(
         &self,

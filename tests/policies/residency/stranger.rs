@@ -81,7 +81,7 @@ struct Pusher {
 
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl LinkService for Pusher {
     type PullStream = Replies<link::PullResponse>;
     type RepairStream = Replies<link::RepairResponse>;

@@ -75,7 +75,7 @@ pub fn checkpoint() -> Body {
     Body::Checkpoint(v1::Checkpoint::default())
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl WatchService for Node {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::WatchResponse, Status>> + Send>>;
 

@@ -336,7 +336,7 @@ fn failed_contact(address: &str, status: &Status) -> Contact {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl RegionSummaryService for OverviewApi {
     async fn summarize_region(
         &self,

@@ -26,7 +26,7 @@ const READ_TIMEOUT: Duration = Duration::from_millis(400);
 /// With more rows of traffic, a sample omits the namespaces that have sent only reports.
 const IDLE_ROWS_MAX: usize = 256;
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl NodeSummaryService for OverviewApi {
     async fn summarize_node(
         &self,

@@ -23,7 +23,7 @@ use crate::wire::pack;
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl HeadService for WatchApi {
     type FollowHeadsStream = BoxStream<'static, Result<pb::FollowHeadsResponse, Status>>;
 

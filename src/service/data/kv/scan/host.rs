@@ -133,7 +133,7 @@ impl Drop for Registration {
     }
 }
 
-#[tonic::async_trait]
+#[tombolo_proto::handlers]
 impl PinService for PinApi {
     type PinShardsStream = BoxStream<'static, Result<pb::PinShardsResponse, Status>>;
 
