@@ -17,7 +17,7 @@ pub(crate) mod status;
 mod verdict;
 mod verify;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -172,13 +172,12 @@ fn read_recipients(keys: &[String], files: &[PathBuf]) -> Result<Recipients, Bac
     Recipients::new(keys)
 }
 
-/// Opens a complete backup, and the file with its private key.
+/// Opens a complete backup with its private key.
 async fn open<'a>(
     target: &'a Target,
     name: &str,
-    identity: Option<&Path>,
+    identities: Option<Identities>,
 ) -> Result<(Backup<'a>, Summary), Failure> {
-    let identities = identity.map(Identities::read).transpose()?;
     let (mut backup, summary) = Backup::open(target, Some(name)).await?;
     backup.unlock(&summary, identities)?;
     Ok((backup, summary))

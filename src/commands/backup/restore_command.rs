@@ -88,6 +88,7 @@ impl RestoreCommand {
         }
         let namespace = connection.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE);
         let target = open_target(&self.place, io)?;
+        let identities = self.identity.as_deref().map(Identities::read).transpose()?;
         let (client, cluster) = match connect(connection, Some(TIMEOUT), io).await {
             Ok(region) => region,
             Err(unreachable) => {
@@ -96,7 +97,7 @@ impl RestoreCommand {
                     Some(name) => name.to_owned(),
                     None => tombolo_backup::choose(&target, None).await?.name,
                 };
-                open(&target, &name, self.identity.as_deref()).await?;
+                open(&target, &name, identities).await?;
                 return Err(unreachable);
             }
         };
@@ -105,7 +106,6 @@ impl RestoreCommand {
             let text = "this region has others, which would not revive the values: use --revive-for with --as";
             return Err(Failure::Usage(text.to_owned()));
         }
-        let identities = self.identity.as_deref().map(Identities::read).transpose()?;
         let mut other_namespaces = Vec::new();
         if new_namespace.is_some() {
             let listed = client.admin().list_namespaces().await?.into_iter();

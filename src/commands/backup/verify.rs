@@ -34,16 +34,15 @@ pub struct Verify {
 /// Needs no region. If one responds, it decides whose backup is the newest.
 pub(super) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> {
     let Verify { place, name, identity, connection } = args;
-    let identity = identity.as_deref();
     let (target, region) = (open_target(place, io)?, connect(connection, None, io).await);
     let name = match name {
         Some(name) => name.to_owned(),
         None => choose(&target, region.as_ref().ok().map(|(_, cluster)| cluster)).await?.name,
     };
-    let (backup, summary) = open(&target, &name, identity).await?;
+    let identities = identity.as_deref().map(Identities::read).transpose()?;
+    let (backup, summary) = open(&target, &name, identities.clone()).await?;
     let name = printable(backup.name());
     writeln!(io.err, "verifying {name} of {}", printable(&summary.source()))?;
-    let identities = identity.map(Identities::read).transpose()?;
     let archive = Archive::of(&target, vec![(backup.name().to_owned(), summary.clone())]).await?;
     let checked = async {
         let contents = check(&backup, &summary, io).await?;

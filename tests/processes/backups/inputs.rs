@@ -108,6 +108,14 @@ async fn private_keys_are_read_in_any_usual_encoding_and_up_to_a_limit() {
         fs::write(setup.path("key"), saved).expect("written");
         setup.run(&["verify", "backups", "--identity", "key"], 0).await;
     }
+    // A pipe, as from a password manager, can be read only once.
+    let (reader, mut writer) = std::io::pipe().expect("a pipe");
+    std::io::Write::write_all(&mut writer, PRIVATE_KEY.as_bytes()).expect("written");
+    drop(writer);
+    let descriptor = std::os::fd::AsRawFd::as_raw_fd(&reader);
+    let pipe = format!("/proc/{}/fd/{descriptor}", std::process::id());
+    setup.run(&["verify", "backups", "--identity", &pipe], 0).await;
+
     fs::File::create(setup.path("key")).and_then(|it| it.set_len(5 << 20)).expect("created");
     let refusal = setup.run(&["verify", "backups", "--identity", "key"], 2).await;
     assert!(refusal.contains("larger than the limit"), "{refusal}");
