@@ -1,5 +1,5 @@
-//! The decisions of a link's receiving end: when it acknowledges, when it gives up waiting, and how it goes on after a
-//! batch. Times count from any fixed moment.
+//! The decisions of a link's receiving end: when it acknowledges, when it gives up waiting, and how it continues after
+//! a batch. Times count from any fixed moment.
 //!
 //! Not here: the waiting itself (`tombolo-replication`), and the order of changes ([`crate::pending`]).
 
@@ -107,7 +107,7 @@ impl Watchdog {
     }
 }
 
-/// How a stream goes on after the shard has executed a batch of its changes.
+/// How a stream continues after the shard has executed a batch of its changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterBatch {
     Acknowledge,

@@ -121,8 +121,8 @@ fn check_data(shards: &Shards) -> Result<(), String> {
     if shards.local_replicas().any(is_restoring) { Err(RESTORING.to_owned()) } else { Ok(()) }
 }
 
-/// Adds a check that fails until a new region has its first roster. Before that, it has the first release
-/// level, and refuses most features. The roster may wait for all nodes, so a node that has all shards does not wait
+/// Adds a check that fails until a new region has its first roster. Before that, it has the oldest release
+/// level, and refuses newer features. The roster may wait for all nodes, so a node that has all shards does not wait
 /// for long.
 fn add_founding_check(checks: &Checks, shards: Shards) {
     let caught_up_at = OnceLock::new();

@@ -5,6 +5,8 @@ use std::{collections::BTreeSet, path::Path, time::Duration};
 use futures::{FutureExt as _, future::BoxFuture};
 use tombolo_core::{
     Content, Dot, HybridTime, NamespaceId, RegionId, RequestId, ShardId,
+    catalog::Namespace,
+    command::{Operation, Write},
     erasure::{Erased, ErasureMarks, KeyErasure, Selection},
     readers::ReadWrites,
 };
@@ -15,6 +17,7 @@ use tombolo_shard::{
 };
 
 use super::*;
+use crate::collect::Garbage;
 
 const DEFAULT: NamespaceId = NamespaceId::DEFAULT;
 const EU: RegionId = RegionId(2);
@@ -153,6 +156,42 @@ async fn only_values_whose_deadline_has_passed_are_deleted() {
     }
     fixture.collect().await;
     assert!(!fixture.has_record("past") && fixture.has_record("future"));
+    fixture.node.stop().await;
+}
+
+#[tokio::test]
+async fn one_pass_removes_all_expired_values_while_a_client_writes() {
+    const KEYS: u64 = 80 * 128;
+    const HOUR_MS: u64 = 3_600_000;
+    let fixture = Fixture::start(1, u64::MAX, 0).await;
+    let shard = fixture.node.shard();
+    let expire = HybridTime::new(shard.clock().now().physical_ms() + HOUR_MS, 0);
+    let put = |number| Operation {
+        key: format!("k{number}").into(),
+        content: Content::Value { data: "v".into(), expire },
+        context: None,
+    };
+    for first in (0..KEYS).step_by(128) {
+        let operations = (first..first + 128).map(put).collect();
+        let write = Write { operations, ..Write::new(&Namespace::default_namespace()) };
+        shard.write(&write, deadline()).await.unwrap();
+    }
+    shard.clock().set_offset_ms(2 * 3_600_000);
+
+    let totals = || fixture.upkeep.cleanup.totals(Garbage::ExpiredValues);
+    let client = wait_until("all expired values are removed", async || {
+        fixture.node.put("live", Content::value("v")).await;
+        let totals = totals();
+        // A pass that has begun does not end before it has removed everything.
+        assert!(totals.removed == 0 || totals.removed + totals.backlog == KEYS, "{totals:?}");
+        totals.removed == KEYS
+    });
+    tokio::join!(client, fixture.upkeep.cleanup.collect_now());
+    assert_eq!(totals().backlog, 0);
+    fixture.node.put("live", Content::Tombstone).await;
+    fixture.collect().await;
+    assert!(!fixture.has_record("live"));
+    assert!(!(0..KEYS).any(|number| fixture.has_record(&format!("k{number}"))));
     fixture.node.stop().await;
 }
 

@@ -9,7 +9,7 @@ use tombolo::config::Config;
 use tombolo_client::{Client, Keyspace, proto::Rule};
 use tombolo_testing::{
     Cluster, Invocation, SmallDisk, TestNode, US_AND_EU, delete_all, frequent_cleanup, metric,
-    metrics, random_bytes, tombolo, values, wait_for_keys, wait_for_namespace, wait_until,
+    random_bytes, tombolo, values, wait_for_keys, wait_for_namespace, wait_until,
     wait_until_no_tombstones, wait_until_paused,
 };
 
@@ -55,42 +55,6 @@ async fn has_no_records(client: &Client) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_pass_removes_all_expired_values_while_a_client_writes() {
-    const KEYS: u32 = 80 * 128;
-    let cluster = Cluster::start(&[("us", 1)], 1).await;
-    let (us, node) = (cluster.client("us").await, &cluster.nodes[0]);
-    let keys = us.namespace("default");
-    for first in (0..KEYS).step_by(128) {
-        let put = |commit: tombolo_client::Commit, number| {
-            commit.put_for(format!("k{number}"), "v", HOUR)
-        };
-        (first..first + 128).fold(keys.commit(), put).await.unwrap();
-    }
-    node.running().clock().set_offset_ms(2 * 3_600_000);
-
-    let mut backlogs = Vec::new();
-    wait_until("all expired values are removed", async || {
-        keys.put("live", "v").await.unwrap();
-        let metrics = metrics(node).await;
-        let [backlog, removed] = ["backlog", "removed_total"].map(|name| {
-            let series = format!("tombolo_cleanup_{name}{{kind=\"expired_values\"}} ");
-            let value = metrics.lines().find_map(|line| line.strip_prefix(&series));
-            value.expect("the metric exists").parse::<u32>().unwrap()
-        });
-        // A pass that has begun does not end before it has removed everything.
-        assert!(removed == 0 || removed + backlog == KEYS, "{removed} removed, {backlog} left");
-        backlogs.push(backlog);
-        removed == KEYS
-    })
-    .await;
-    assert_eq!(backlogs.last(), Some(&0));
-    keys.delete("live").await.unwrap();
-    assert!(has_no_records(&us).await);
-    wait_until_no_tombstones(&[&us]).await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_values_of_former_regions_are_removed_after_a_restore() {
     let data = TempDir::new().unwrap();
     let place = data.path().display().to_string();
@@ -125,6 +89,12 @@ async fn expired_values_of_a_fenced_region_are_removed() {
     assert!(!has_no_records(&eu).await);
     cluster.node("eu").running().clock().set_offset_ms(2 * 3_600_000);
     wait_until("the expired value is removed", async || has_no_records(&eu).await).await;
+    let node = &*cluster.node("eu");
+    let count = async |name| {
+        metric(node, &format!("tombolo_cleanup_{name}{{kind=\"expired_values\"}}")).await
+    };
+    wait_until("the removal is counted", async || count("removed_total").await == 1.0).await;
+    assert_eq!(count("backlog").await, 0.0);
     cluster.stop().await;
 }
 

@@ -83,34 +83,40 @@ async fn a_former_home_on_an_old_image_serves_no_shard_until_it_is_recovered() {
     world.stop().await;
 }
 
-/// The recovery of us freezes the namespace under version 0, because eu does not know it. The first
-/// round begins with that version only in us, and the second round with it in ap, too.
+/// The recovery of us freezes the namespace under version 0, because ap does not know it. The first round begins
+/// with that version only in us, and the second round with it in eu, too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_regions_recover_at_once_with_a_namespace_that_a_recovery_has_frozen() {
-    let world = World::start_with(&[("us", 1), ("eu", 1), ("ap", 1)], |_| {}).await;
-    let [us, eu, ap] = ["us", "eu", "ap"].map(|region| world.client(region));
-    world.cut_off("us");
-    us.admin().create_namespace(NAME, pb::Rule::Lww).await.unwrap();
-    for key in keys() {
-        us.namespace(NAME).put(key, "kept").await.unwrap();
-    }
-    for _ in 0..2 {
-        world.cut_off("eu");
-        for region in ["us", "ap"] {
-            eu.admin().recover_region(region).await.unwrap();
+    let mut world = World::start_with(&[("us", 1), ("eu", 1), ("ap", 1)], |_| {}).await;
+    let us = world.client("us");
+    let ap = world.client("ap");
+    for round in 0..2 {
+        let images = take_images(&mut world.cluster).await;
+        let eu = world.cluster.client("eu").await;
+        eu.namespace("default").put("lost", "v").ack_regions(2).await.unwrap();
+        start_from(&mut world.cluster, &images).await;
+        wait_for_membership(&ap, "eu", Membership::Regressed).await;
+
+        world.cut_off("ap");
+        if round == 0 {
+            us.admin().create_namespace(NAME, pb::Rule::Lww).await.unwrap();
+            for key in keys() {
+                us.namespace(NAME).put(key, "kept").await.unwrap();
+            }
         }
-        world.cluster.nodes[1].wait_for_passes("membership", 1).await;
+        for region in ["us", "eu"] {
+            ap.admin().recover_region(region).await.unwrap();
+        }
+        world.cluster.nodes[2].wait_for_passes("membership", 1).await;
         world.heal();
-        for region in ["us", "ap"] {
-            wait_for_membership(&eu, region, Membership::Active).await;
-        }
-        for (client, key) in [&us, &ap].into_iter().flat_map(|it| keys().map(|key| (it, key))) {
-            wait_until("the region serves the namespace", async || {
-                client.namespace(NAME).get(key.clone()).await.is_ok()
-            })
-            .await;
-            let read = client.namespace(NAME).get(key).await.unwrap();
-            assert_eq!(read.value().unwrap(), "kept");
+
+        for region in ["us", "eu"] {
+            wait_for_membership(&ap, region, Membership::Active).await;
+            let seats = world.cluster.client(region).await.namespace(NAME);
+            for key in keys() {
+                wait_until("it is served", async || seats.get(key.clone()).await.is_ok()).await;
+                assert_eq!(seats.get(key).await.unwrap().value().unwrap(), "kept");
+            }
         }
     }
     world.stop().await;

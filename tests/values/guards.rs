@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tombolo_client::{Error, Operations};
+use tombolo_client::Error;
 use tombolo_proto::v1 as pb;
 use tombolo_testing::{
     US_AND_EU, wait_for_keys, wait_until,
@@ -28,21 +28,6 @@ async fn a_patch_of_nulls_and_objects_does_not_pass_a_quota() {
     let objects = format!(r#"{{"n":null,"{}":{{}}}}"#, "x".repeat(100));
     assert_refused(docs.patch("a", objects).await, "QUOTA_EXCEEDED");
     docs.patch("a", r#"{"n":null}"#).await.unwrap();
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_quota_credits_what_a_write_removes_exactly_once() {
-    let world = World::start_with(&[("us", 1)], |_| {}).await;
-    world.create("maps", pb::Rule::Map, with_quota(1000, 0)).await;
-    let maps = world.client("us").namespace("maps");
-    let (on, data) = (|name| Operations::new().field([name]), |bytes| "x".repeat(bytes));
-    maps.mutate("k", on("a").assign(data(450)).field(["max"]).maximum(data(450))).await.unwrap();
-    for evasion in [on("a").assign("").assign(""), on("a").assign("").field(["max"]).maximum("")] {
-        let operations = evasion.field(["b"]).assign(data(800));
-        assert_refused(maps.mutate("k", operations).await, "QUOTA_EXCEEDED");
-    }
-    maps.mutate("k", on("a").delete().field(["b"]).assign(data(450))).await.unwrap();
     world.stop().await;
 }
 

@@ -202,8 +202,7 @@ impl Cluster<'_> {
         let Member { incarnation, state } = region.member();
         match state {
             MemberState::Active => self.check_no_other_joins(name)?,
-            // A joining region may be waiting for it. The catalog has this state only from level 3 on,
-            // at which the two copy from each other.
+            // A joining region may be waiting for it, and the two then copy from each other.
             MemberState::Regressed => {}
             MemberState::Joining | MemberState::Recovering => return Ok(None),
             MemberState::Fenced => {

@@ -1,4 +1,7 @@
-use tombolo_core::Content;
+use tombolo_core::{
+    Content,
+    typed::{Action, Mutation},
+};
 
 use super::*;
 use crate::testing::{LoneNode, deadline, wait_until, write_of};
@@ -12,11 +15,20 @@ async fn exceeded(
     others: Growth,
 ) -> Option<Quota> {
     let namespace = Namespace::default_namespace();
-    let write = write_of(&namespace, key, content);
+    exceeded_by(node, &namespace, retention, &write_of(&namespace, key, content), others).await
+}
+
+async fn exceeded_by(
+    node: &LoneNode,
+    namespace: &Namespace,
+    retention: Retention,
+    write: &Write,
+    others: Growth,
+) -> Option<Quota> {
     let is_counted = async || node.shard().store().size(namespace.id, namespace.rule).is_some();
     wait_until("the keys are counted", is_counted).await;
     let obstacle =
-        node.shards.quota_obstacle(node.shard(), &namespace, retention, &write, others, deadline());
+        node.shards.quota_obstacle(node.shard(), namespace, retention, write, others, deadline());
     match obstacle.await.unwrap()? {
         QuotaObstacle::Exceeded(quota) => Some(quota),
         QuotaObstacle::Uncounted => panic!("the usage is known"),
@@ -56,5 +68,42 @@ async fn a_quota_of_bytes_counts_the_key_the_replaced_value_and_the_other_shards
     assert!(fits("a", 99, 0).await && !fits("b", 0, 0).await);
     assert!(fits("a", 49, 50).await && !fits("a", 50, 50).await);
     assert!(fits("b", 9, -10).await && !fits("b", 10, -10).await);
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_quota_credits_what_a_write_removes_exactly_once() {
+    let node = LoneNode::start(1).await;
+    let maps = Namespace {
+        id: NamespaceId::FIRST_ASSIGNED,
+        name: "maps".into(),
+        rule: Rule::Map,
+        ..Namespace::default_namespace()
+    };
+    node.put_in_catalog(Namespace::catalog_key(&maps.name), maps.to_bytes()).await;
+    let write = |fields: Vec<(&'static str, Action)>| {
+        let mutation = |(field, action): (&'static str, Action)| Mutation {
+            key: "k".into(),
+            path: vec![field.into()],
+            action,
+            context: None,
+            expire: None,
+        };
+        Write { mutations: fields.into_iter().map(mutation).collect(), ..Write::new(&maps) }
+    };
+    let retention = Retention { quota_bytes: 1000, ..Retention::default() };
+    let fits = async |write: &Write| {
+        exceeded_by(&node, &maps, retention, write, Growth::default()).await.is_none()
+    };
+    let assign = |bytes| Action::Assign("x".repeat(bytes).into());
+    let maximum = |bytes| Action::Maximum("x".repeat(bytes).into());
+
+    let first = write(vec![("a", assign(450)), ("max", maximum(450))]);
+    assert!(fits(&first).await);
+    node.shard().write(&first, deadline()).await.unwrap();
+    for evasion in [("a", assign(0)), ("max", maximum(0))] {
+        assert!(!fits(&write(vec![("a", assign(0)), evasion, ("b", assign(800))])).await);
+    }
+    assert!(fits(&write(vec![("a", Action::Clear), ("b", assign(450))])).await);
     node.stop().await;
 }
