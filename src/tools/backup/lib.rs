@@ -21,8 +21,8 @@
 //! * So has a backup with the children of a shard, because earlier versions count ids from 0.
 //! * Nothing that was read is used before its checksum was compared.
 //!
-//! Not here: how a region reads and restores its data (`tombolo-service`), and the commands
-//! (`tombolo-commands`).
+//! Not here: how a region reads and restores its data (`tombolo-service`), the steps that create and restore a
+//! backup (`tombolo-archive`), and the commands (`tombolo-commands`).
 
 mod amendments;
 mod backup;

@@ -27,7 +27,7 @@ pub(crate) use row::{COLUMNS, read as read_row};
 /// for each, as in `\u0000`.
 pub const RECORD_BYTES_MAX: usize = 100 << 20;
 
-/// Accepts input with or without it.
+/// Accepts input with or without padding.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
