@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use tombolo_core::{
     Actor, Member, MemberState, Members, NamespaceId, RegionId,
     catalog::Namespace,
+    level,
     members::{CopySources, joins_beside},
     policy::{NamespacePolicy, Stamp},
 };
@@ -144,11 +145,16 @@ impl Puller {
         address: &str,
         namespace: &Namespace,
     ) -> Result<bool, PullError> {
+        let topology = self.shard.topology();
+        if topology.levels.of(topology.region) < level::PROGRESS_WITHOUT_POLICY {
+            return Ok(false);
+        }
         let contact = self.contact(address).await?;
         let is_frozen = contact.policies.get(&namespace.id).is_some_and(|theirs| {
             theirs.stamp == Stamp::ZERO && !theirs.is_holding && theirs.created == namespace.created
         });
-        if is_frozen {
+        // Recording drops the pages of an unfinished copy, so no copy may be running.
+        if is_frozen && let Some(_lock) = self.repair_locks.try_lock(namespace.id) {
             let deadline = Instant::now() + INGEST_TIMEOUT;
             let initial = NamespacePolicy::initial(namespace);
             self.shard.policies().record_policy(initial, false, deadline).await?;

@@ -118,6 +118,7 @@ async fn two_regions_recover_at_once_with_a_namespace_that_a_recovery_has_frozen
                 assert_eq!(seats.get(key).await.unwrap().value().unwrap(), "kept");
             }
         }
+        world.wait_finished(NAME).await;
     }
     world.stop().await;
 }

@@ -66,13 +66,12 @@ impl Basis {
         namespace: &'a Namespace,
         present: &'a NamespacePolicy,
     ) -> Planner<'a> {
-        let listed = self.view.namespaces.get(&namespace.id);
         Planner {
             namespace,
             present,
             regions: &self.regions,
             labels: &self.view.labels,
-            progress: listed.map_or(&NO_PROGRESS, |it| &it.progress),
+            progress: self.view.live_progress(namespace.id).unwrap_or(&NO_PROGRESS),
             tree: self.tree,
         }
     }
@@ -296,14 +295,16 @@ impl CatalogWriter {
         let is_named = |it: &&Region| it.name == name && it.member().state != MemberState::Removed;
         let Some(region) = basis.regions.iter().find(is_named) else { return Ok((held, written)) };
         for namespace in self.shards.catalog().current().iter() {
-            let Some(listed) = basis.view.namespaces.get(&namespace.id) else { continue };
-            let (planner, version) =
-                (basis.planner(namespace, &listed.policy), &listed.policy.version);
+            if basis.view.live_progress(namespace.id).is_none() {
+                continue;
+            }
+            let policy = self.shards.topology().policies.in_force(namespace);
+            let planner = basis.planner(namespace, &policy);
             let mut others = basis.regions.iter().filter(|it| it.id != region.id);
-            if version.holds(region.id) && !others.any(|it| planner.is_holding(it.id)) {
+            if policy.version.holds(region.id) && !others.any(|it| planner.is_holding(it.id)) {
                 held.push(namespace.name.clone());
             }
-            if listed.policy.writers.homes.regions().contains(&region.id) {
+            if policy.writers.homes.regions().contains(&region.id) {
                 written.push(namespace.name.clone());
             }
         }

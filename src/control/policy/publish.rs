@@ -35,7 +35,13 @@ impl PolicyRollout {
         let view = topology.policies.current();
         let mut unsettled = namespaces.clone();
         unsettled.retain(|id| view.namespaces.contains_key(id) || view.deleted.contains_key(id));
-        unsettled.extend(reports.keys());
+        // A late report must not bring back the entry of a namespace that is forgotten.
+        let is_known = |id: &&NamespaceId| {
+            **id == NamespaceId::DEFAULT
+                || view.created.contains_key(id)
+                || view.deleted.contains_key(id)
+        };
+        unsettled.extend(reports.keys().filter(is_known));
         for namespace in unsettled.clone() {
             if let Some(listed) = view.namespaces.get(&namespace) {
                 entries.extend(self.signed_again(listed));

@@ -150,6 +150,11 @@ impl Reconciler<'_> {
         let is_stuck = |it: &Recorded| {
             shard.is_sealed() && !matches!(it.stage, Stage::Holding | Stage::Absent)
         };
+        if let Some(recorded) = recorded.as_ref().filter(|recorded| is_stuck(recorded))
+            && topology.policies.of(namespace).is_none()
+        {
+            return shard.policies().record_policy(recorded.policy.clone(), false, deadline).await;
+        }
         if let Some(listed) = topology.policies.of(namespace).filter(|it| it.is_authenticated)
             && recorded.is_none_or(|it| {
                 !it.is_deleted && (is_stuck(&it) || !it.stamp().covers(listed.policy.stamp()))

@@ -17,6 +17,7 @@ use tokio::{sync::Notify, time::Instant};
 use tombolo_core::{
     MemberState, NamespaceId, ShardId,
     codec::{Codec, DecodeError, Reader, Writer},
+    level,
     policy::{ShardProgress, Stage},
 };
 use tombolo_shard::Shard;
@@ -99,9 +100,10 @@ impl PolicyRollout {
         let (mut reports, mut bytes) = (Reports::new(), 0);
         let mut unsettled = namespaces.clone();
         // Regions that both wait for the data of version 0 must know that, as with a policy.
+        let may_begin = level::PROGRESS_WITHOUT_POLICY <= self.shards.topology().levels.of(region);
         let awaits_data = |id: NamespaceId| {
             let mut stages = sources.iter().map(|shard| shard.policies().stage_of(id));
-            stages.any(|stage| matches!(stage, Stage::Seeding | Stage::Returning))
+            may_begin && stages.any(|stage| matches!(stage, Stage::Seeding | Stage::Returning))
         };
         unsettled.retain(|&id| {
             view.namespaces.contains_key(&id)

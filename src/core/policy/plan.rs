@@ -273,7 +273,10 @@ impl Planner<'_> {
         let Some(since) = version.held_since(region) else { return false };
         let is_holding =
             |it: &ShardProgress| it.stage == Stage::Holding && since <= it.stamp.version;
-        let is_first_holder = since == 0 && !self.progress.contains_key(&region);
+        let is_settled = |progress: &Progress| {
+            version.number == 0 && progress.waiting(self.tree, member.incarnation).is_empty()
+        };
+        let is_first_holder = since == 0 && self.progress.get(&region).is_none_or(is_settled);
         member.state == MemberState::Active
             && (is_first_holder || self.everywhere(region, is_holding))
     }

@@ -118,6 +118,13 @@ impl Progress {
             .all(|it| it.is_some_and(|it| it.incarnation == incarnation && condition(it)))
     }
 
+    /// The shards that do not hold the data in this incarnation. Under version 0, a shard without an entry holds it.
+    pub fn waiting(&self, tree: ShardTree, incarnation: u32) -> Vec<&ShardProgress> {
+        let shards = self.covering(tree).flatten();
+        let shards = shards.filter(|shard| shard.incarnation == incarnation);
+        shards.filter(|shard| shard.stage != Stage::Holding).collect()
+    }
+
     /// Whether a node has removed from its files all that its shards have erased. A sealed parent still
     /// has what its descendants have erased since.
     pub fn is_purged(&self, tree: ShardTree, node: &NodeErasure) -> bool {

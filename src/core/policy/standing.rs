@@ -113,7 +113,7 @@ impl<'a> Standing<'a> {
 
     /// Whether a region is known not to be a source for a newcomer: it has recorded this shard's
     /// policy, and is itself waiting for the data.
-    pub fn is_no_source(&self, region: RegionId) -> bool {
+    fn is_no_source(&self, region: RegionId) -> bool {
         self.of(region).is_some_and(|it| {
             it.stamp.covers(self.recorded.stamp())
                 && matches!(it.stage, Stage::Seeding | Stage::Returning)
@@ -144,17 +144,11 @@ impl<'a> Standing<'a> {
 
     /// The holders that a shard without data waits for; `None` if it needs none.
     fn better_holders(&self) -> Option<BTreeSet<RegionId>> {
-        let own = self.recorded.local.region;
-        let old_data = self.old_data();
         let may_have_data = |&region: &RegionId| match self.members.get(region).state {
             MemberState::Removed => false,
             // It may return with the only copy.
-            MemberState::Fenced => old_data.is_none(),
-            _ if !self.is_no_source(region) => true,
-            // Of two regions with equally good data, the first keeps its own.
-            _ => self
-                .of(region)
-                .is_some_and(|it| it.old_data.is_some() && (old_data, region) < (it.old_data, own)),
+            MemberState::Fenced => self.old_data().is_none(),
+            _ => !self.is_no_source(region) || self.has_better_data(region),
         };
         let mut sources = self.holders();
         if self.recorded.is_holder() && !self.recorded.lacks_own_writes(self.frontier) {
@@ -164,6 +158,23 @@ impl<'a> Standing<'a> {
             }
         }
         Some(sources)
+    }
+
+    /// The regions from which a shard that has begun to copy needs a copy. Under version 0, the region that
+    /// counts as complete may never have had the namespace, so the shard also waits for better old data.
+    pub fn sources(&self) -> BTreeSet<RegionId> {
+        let has_no_policy = self.recorded.version().number == 0;
+        let mut sources = self.counted();
+        sources.retain(|&region| {
+            !self.is_no_source(region) || (has_no_policy && self.has_better_data(region))
+        });
+        sources
+    }
+
+    /// Of two regions with equally good old data, the first keeps its own.
+    fn has_better_data(&self, region: RegionId) -> bool {
+        let theirs = self.of(region).and_then(|shard| shard.old_data);
+        theirs.is_some() && (self.old_data(), region) < (theirs, self.recorded.local.region)
     }
 
     /// See [`ShardProgress::old_data`]. A region that was never fenced comes first: it may have dropped

@@ -166,8 +166,7 @@ impl Puller {
     fn need(&self, standing: &Standing<'_>) -> Need {
         let (recorded, members, peer) = (standing.recorded, standing.members, self.peer.id);
         let (copied, own) = (self.copies.of(recorded), members.get(recorded.local.region));
-        let mut sources = standing.counted();
-        sources.retain(|&region| !standing.is_no_source(region));
+        let sources = standing.sources();
         if recorded.stage != Stage::Seeding {
             Need::Wait
         } else if copied.is_empty() && standing.starts_from_leaver(peer) {

@@ -389,12 +389,12 @@ impl NamespaceService for NamespaceApi {
                 return Ok(Response::new(status));
             }
         };
-        let listed = self.gateway.topology().policies.of(namespace.id);
-        let encoded = match &listed {
+        let view = self.gateway.topology().policies.current();
+        let encoded = match view.namespaces.get(&namespace.id) {
             Some(listed) => self.encode_with(&namespace, &listed.policy)?,
             None => self.encode_plain(&namespace)?,
         };
-        let status = policy_status::of(self.gateway.topology(), listed.as_deref());
+        let status = policy_status::of(self.gateway.topology(), &view, namespace.id);
         let status = erasure::with_predecessors(self.gateway.topology(), name, status);
         let mut status = policy_status::distrusting_regressed(self.gateway.shards(), status);
         status.problems = self.overview.problems_of(&namespace, call.deadline).await?;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use tombolo_core::{
-    MemberState,
+    Member, MemberState, NamespaceId,
     catalog::Region,
     policy::{NamespacePolicy, Progress, ShardProgress, Stage},
 };
@@ -14,7 +14,7 @@ use tombolo_edge::convert::{region_names, timestamp};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{
     Shards,
-    catalog::{CatalogPolicy, Topology},
+    catalog::{CatalogPolicy, PolicyView, Topology},
 };
 
 /// Where data may remain that no region can report on.
@@ -27,8 +27,10 @@ pub(crate) const OUT_OF_REACH: [&str; 3] = [
 /// The status without its namespace.
 pub(crate) fn of(
     topology: &Topology,
-    listed: Option<&CatalogPolicy>,
+    view: &PolicyView,
+    namespace: NamespaceId,
 ) -> pb::GetNamespaceStatusResponse {
+    let listed = view.namespaces.get(&namespace);
     let mut regions = Vec::new();
     for region in topology.regions().iter() {
         let state = region.member().state;
@@ -36,12 +38,9 @@ pub(crate) fn of(
             Some(listed) if state != MemberState::Removed || has_held(listed, region) => {
                 of_region(topology, listed, region)
             }
-            None if state != MemberState::Removed => pb::RegionProgress {
-                stage: pb::NamespaceStage::Holding.into(),
-                open: state == MemberState::Active,
-                finished: true,
-                ..Default::default()
-            },
+            None if state != MemberState::Removed => {
+                without_policy(topology, view.progress(namespace, region.id), region.member())
+            }
             _ => continue,
         };
         let (region, excluded) = (region.name.clone(), state.is_excluded());
@@ -62,7 +61,8 @@ pub(crate) fn of(
 /// The names of the namespaces with a policy that some region has not carried out yet.
 pub(crate) fn unfinished_changes(shards: &Shards) -> Vec<String> {
     let (topology, namespaces) = (shards.topology(), shards.catalog().current());
-    let is_finished = |id| of(topology, topology.policies.of(id).as_deref()).finished;
+    let view = topology.policies.current();
+    let is_finished = |id| of(topology, &view, id).finished;
     namespaces.iter().filter(|it| !is_finished(it.id)).map(|it| it.name.clone()).collect()
 }
 
@@ -89,6 +89,24 @@ pub(crate) fn distrusting_regressed(
         }
     }
     status
+}
+
+/// A region has all data of such a namespace, unless it has published that a recovery has frozen the data.
+fn without_policy(
+    topology: &Topology,
+    progress: Option<&Progress>,
+    member: Member,
+) -> pb::RegionProgress {
+    let waiting = progress.map(|progress| progress.waiting(topology.tree(), member.incarnation));
+    let waiting = waiting.unwrap_or_default();
+    let stage = waiting.iter().map(|shard| shard.stage).min();
+    pb::RegionProgress {
+        stage: encode_stage(stage.unwrap_or(Stage::Holding)).into(),
+        open: stage.is_none() && member.state == MemberState::Active,
+        finished: stage.is_none(),
+        waits_for: Vec::from_iter(stage.map(|_| awaited_step(topology, &waiting, stage))),
+        ..Default::default()
+    }
 }
 
 fn of_region(topology: &Topology, listed: &CatalogPolicy, region: &Region) -> pb::RegionProgress {

@@ -252,6 +252,17 @@ fn a_newcomer_becomes_the_home_or_the_last_holder_only_with_all_data() {
 }
 
 #[test]
+fn a_first_policy_does_not_leave_the_data_to_a_region_that_waits_for_it() {
+    let mut cluster = Cluster::new(&held(&ALL));
+    cluster.present = NamespacePolicy::initial(&namespace());
+    cluster.progress = [(EU, progress(EU, &[published(Stamp::ZERO, Stage::Seeding)]))].into();
+    cluster.assert_busy(&held(&[EU]), &[EU], "have all data");
+    // The second shard has never had to publish.
+    cluster.progress = [(EU, progress(EU, &[published(Stamp::ZERO, Stage::Holding)]))].into();
+    cluster.apply(&held(&[EU])).unwrap();
+}
+
+#[test]
 fn a_move_waits_for_the_last_one_and_for_every_earlier_writer() {
     let mut cluster = Cluster::new(&held(&[US, EU, AP]));
     cluster.apply(&held(&[US, EU])).unwrap();

@@ -32,7 +32,7 @@ impl Regions {
         let (topology, view) = (shards.topology(), shards.topology().policies.current());
         let listed = view.key_erasures.get(&namespace).cloned().unwrap_or_default();
         let policy = view.namespaces.get(&namespace);
-        let rollout = policy_status::of(topology, policy.map(AsRef::as_ref)).regions;
+        let rollout = policy_status::of(topology, &view, namespace).regions;
         let row = |region: &Region| {
             let is_holder = policy.is_none_or(|it| it.policy.version.holds(region.id));
             let rollout = rollout.iter().find(|it| it.region == region.name);

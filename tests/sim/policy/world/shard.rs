@@ -192,7 +192,7 @@ impl World {
             && !copies.is_empty()
             && !region.recorded().lacks_own_writes(&region.frontier())
             && self.standing(at, |it| {
-                let sources = it.counted().into_iter().filter(|&peer| !it.is_no_source(peer));
+                let sources = it.sources().into_iter();
                 copies.is_enough(region.member(), it.members, sources)
             })
     }
