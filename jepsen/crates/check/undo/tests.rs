@@ -173,7 +173,7 @@ fn a_restore_has_exactly_the_writes_until_its_time() {
     assert_eq!(story.read(view.clone(), &[1, 2, 3]).findings(), [ThinAir]);
 
     let jumped = story.clone().then([WrongClock(3_600_000)]);
-    assert_eq!(jumped.read(view.clone(), &[1]).findings(), [LostAdd], "it preceded the jump");
+    assert_eq!(jumped.read(view.clone(), &[2]).findings(), [LostAdd], "1 preceded the jump");
 
     let blurred = story.then([WrongClock(STEP_MS)]);
     assert_eq!(blurred.read(view.clone(), &[1, 2, 3]).findings(), []);
