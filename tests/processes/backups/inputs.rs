@@ -112,8 +112,8 @@ async fn private_keys_are_read_in_any_usual_encoding_and_up_to_a_limit() {
     let (reader, mut writer) = std::io::pipe().expect("a pipe");
     std::io::Write::write_all(&mut writer, PRIVATE_KEY.as_bytes()).expect("written");
     drop(writer);
-    let descriptor = std::os::fd::AsRawFd::as_raw_fd(&reader);
-    let pipe = format!("/proc/{}/fd/{descriptor}", std::process::id());
+    rustix::io::fcntl_setfd(&reader, rustix::io::FdFlags::empty()).expect("inherited");
+    let pipe = format!("/dev/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&reader));
     setup.run(&["verify", "backups", "--identity", &pipe], 0).await;
 
     fs::File::create(setup.path("key")).and_then(|it| it.set_len(5 << 20)).expect("created");

@@ -164,7 +164,8 @@ impl Actor<'_> {
     /// Follows the runbook for a cluster without a working region: a mistake has begun the recovery of the only healthy
     /// region, and the spare region cannot serve it. `begun` is the number of losses before the operator noticed that.
     async fn continue_alone(&mut self, spare: &str, begun: u32) -> anyhow::Result<()> {
-        let (losses, here) = (&self.stage.losses, &*self.node.region);
+        let losses = &self.stage.losses;
+        let here = &*self.node.region;
         let _disks = losses.disks.lock().await;
         let is_alone = self.cluster.plan.holders().len() == 1;
         if !is_alone || !self.round.has(Mistake::SwappedRegions) || losses.begun.get() != begun {
