@@ -167,13 +167,8 @@ async fn receive(State(webhook): State<Arc<Webhook>>, body: Bytes) -> StatusCode
     if !*is_open || turn == 0 {
         return StatusCode::SERVICE_UNAVAILABLE;
     }
-    // Several regions delete an erased value at once.
-    let is_of_erasure = |event: &Value| {
-        event["type"] == "conflict"
-            && event["write"] == json!({"deleted": true})
-            && event["key"].as_str().is_some_and(|key| key.starts_with(PEOPLE))
-    };
-    let is_checked = |event: &Value| event["type"] != "snapshot_started" && !is_of_erasure(event);
+    let is_checked =
+        |event: &Value| event["type"] != "snapshot_started" && !is_conflict_of_erasure(event);
     for event in events.into_iter().filter(is_checked) {
         // The checker rejects what is not a delivery. Registers have no conflicts.
         let delivery = parse(&webhook.sink, &event).map_or(event, |delivery| json!(delivery));
@@ -184,6 +179,20 @@ async fn receive(State(webhook): State<Arc<Webhook>>, body: Bytes) -> StatusCode
     } else {
         StatusCode::NO_CONTENT
     }
+}
+
+/// Only one region writes a person's key, but every region deletes it for an erasure. Such a deletion is concurrent
+/// with the others, and with a new value that was written before it arrived. That value must win.
+fn is_conflict_of_erasure(event: &Value) -> bool {
+    let region_of = |dot: &Value| Some(dot.as_str()?.split_once('.')?.0.to_owned());
+    let writer = region_of(&event["source"]["dot"]);
+    let beats_other_regions = event["beat"].as_array().is_some_and(|losers| {
+        !losers.is_empty() && losers.iter().all(|loser| region_of(&loser["dot"]) != writer)
+    });
+    event["type"] == "conflict"
+        && event["key"].as_str().is_some_and(|key| key.starts_with(PEOPLE))
+        && (event["write"] == json!({"deleted": true})
+            || (event["lost_to"].is_null() && beats_other_regions))
 }
 
 fn parse(sink: &str, event: &Value) -> Option<Delivery> {
