@@ -74,6 +74,12 @@ pub struct PolicyView {
 }
 
 impl PolicyView {
+    /// The policy of a namespace, or version 0.
+    pub fn in_force(&self, namespace: &Namespace) -> NamespacePolicy {
+        let listed = self.namespaces.get(&namespace.id).map(|it| it.policy.clone());
+        listed.unwrap_or_else(|| NamespacePolicy::initial(namespace))
+    }
+
     /// What a region has published on a namespace, which may be deleted.
     pub fn progress(&self, namespace: NamespaceId, region: RegionId) -> Option<&Progress> {
         match self.deleted.get(&namespace) {
@@ -110,8 +116,7 @@ impl Policies {
 
     /// The policy of a namespace, or version 0.
     pub fn in_force(&self, namespace: &Namespace) -> NamespacePolicy {
-        let listed = self.of(namespace.id).map(|it| it.policy.clone());
-        listed.unwrap_or_else(|| NamespacePolicy::initial(namespace))
+        self.current.borrow().in_force(namespace)
     }
 
     /// Notifies of every new version, failover, progress or label.

@@ -298,7 +298,7 @@ impl CatalogWriter {
             if basis.view.live_progress(namespace.id).is_none() {
                 continue;
             }
-            let policy = self.shards.topology().policies.in_force(namespace);
+            let policy = basis.view.in_force(namespace);
             let planner = basis.planner(namespace, &policy);
             let mut others = basis.regions.iter().filter(|it| it.id != region.id);
             if policy.version.holds(region.id) && !others.any(|it| planner.is_holding(it.id)) {

@@ -58,7 +58,7 @@ pub(crate) fn of(
     }
 }
 
-/// The names of the namespaces with a policy that some region has not carried out yet.
+/// The names of the namespaces whose policy some region has not carried out yet, or that a recovery has frozen.
 pub(crate) fn unfinished_changes(shards: &Shards) -> Vec<String> {
     let (topology, namespaces) = (shards.topology(), shards.catalog().current());
     let view = topology.policies.current();
