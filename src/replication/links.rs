@@ -18,7 +18,7 @@ use crate::{
     folding,
     puller::Puller,
     relay::Paths,
-    repair::{RepairLocks, RepairSlots, comparer::Comparer},
+    repair::{RepairSlots, comparer::Comparer},
     seed::{Copies, SeedSources},
     split, stall,
     status::LinkStatuses,
@@ -122,7 +122,6 @@ impl Links {
                     others.iter().filter(|peer| !channels.tunnels().is_neighbor(&peer.name));
                 let distant = distant.map(|peer| peer.id).collect();
                 let paths = Arc::new(Paths::new(origins, distant, config.relay_after));
-                let repair_locks = RepairLocks::default();
                 let (seed_sources, copies) = (SeedSources::default(), Copies::default());
                 let is_asked = |peer: &Region| {
                     current_members.get(peer.id).state != MemberState::Removed
@@ -141,7 +140,7 @@ impl Links {
                         statuses: Arc::clone(&statuses),
                         paths: Arc::clone(&paths),
                         rate_limiter,
-                        repair_locks: repair_locks.clone(),
+                        repair_locks: shard.peers().repair_locks.clone(),
                         repair_slots: repair_slots.clone(),
                         config: config.clone(),
                         tracer: tracer.clone(),

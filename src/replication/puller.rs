@@ -35,7 +35,7 @@ use tombolo_control::Control;
 use tombolo_core::{
     Actor, NamespaceId, catalog::Namespace, command::LinkSetting, policy::Schedule,
 };
-use tombolo_shard::{DirtyNamespaces, Shard, ShardError, catalog::Region};
+use tombolo_shard::{DirtyNamespaces, RepairLocks, Shard, ShardError, catalog::Region};
 use tombolo_tasks::{Failure, RateLimiter};
 use tombolo_trace::Tracer;
 use tonic::Status;
@@ -47,7 +47,7 @@ use crate::{
     leader_search::LeaderSearch,
     relay::Paths,
     repair::{
-        RepairLocks, RepairSlots,
+        RepairSlots,
         receiver::{Repair, RepairError},
         resume::RESUME_TIME,
     },

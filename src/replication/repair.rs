@@ -17,9 +17,9 @@ mod results;
 pub(crate) mod resume;
 pub(crate) mod source;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tombolo_core::{
     NamespaceId, VersionVector,
     merkle::{Block, FAN_OUT},
@@ -32,43 +32,6 @@ use crate::{
     config::{CHECKS_MAX, PACED_REPAIRS_MAX, REPAIRS_MAX, SEEDS_MAX},
     repair::receiver::Purpose,
 };
-
-/// The namespaces of a shard that are being repaired. Each has at most one repair, and streams
-/// apply no changes to it meanwhile: they would invalidate the comparison.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct RepairLocks {
-    locked: Arc<watch::Sender<BTreeSet<NamespaceId>>>,
-}
-
-impl RepairLocks {
-    pub(crate) fn try_lock(&self, namespace: NamespaceId) -> Option<RepairLock> {
-        let is_new = self.locked.send_if_modified(|locked| locked.insert(namespace));
-        is_new.then(|| RepairLock { locks: self.clone(), namespace })
-    }
-
-    pub(crate) fn is_locked(&self, namespace: NamespaceId) -> bool {
-        self.locked.borrow().contains(&namespace)
-    }
-
-    pub(crate) fn watch(&self) -> watch::Receiver<BTreeSet<NamespaceId>> {
-        self.locked.subscribe()
-    }
-}
-
-/// Dropping it unlocks the namespace.
-#[derive(Debug)]
-pub(crate) struct RepairLock {
-    locks: RepairLocks,
-    namespace: NamespaceId,
-}
-
-impl Drop for RepairLock {
-    fn drop(&mut self) {
-        self.locks.locked.send_modify(|locked| {
-            locked.remove(&self.namespace);
-        });
-    }
-}
 
 /// Limits the concurrent repairs of a node. Routine checks have their own slots, so that no urgent
 /// repair waits for them.
@@ -207,18 +170,6 @@ mod tests {
         drop(check);
         assert!(slots.try_acquire(Purpose::Check).is_some());
         assert!(slots.try_acquire(Purpose::Seed).is_none());
-    }
-
-    #[test]
-    fn a_namespace_has_one_repair_at_a_time() {
-        let locks = RepairLocks::default();
-        let (first, second) = (NamespaceId(1), NamespaceId(2));
-        let lock = locks.try_lock(first).unwrap();
-        assert!(locks.try_lock(first).is_none());
-        assert!(locks.try_lock(second).is_some(), "the lock is dropped immediately");
-        assert!(locks.is_locked(first) && !locks.is_locked(second));
-        drop(lock);
-        assert!(locks.try_lock(first).is_some());
     }
 
     #[test]

@@ -30,7 +30,7 @@ use tombolo_core::{
 };
 
 pub use self::splits::{PeerSplit, PeerSplits};
-use crate::{error::ShardError, shard::Shard};
+use crate::{error::ShardError, repairs::RepairLocks, shard::Shard};
 
 /// By region and incarnation: a new incarnation has acknowledged nothing.
 type Frontiers = BTreeMap<NamespaceId, BTreeMap<Actor, VersionVector>>;
@@ -88,6 +88,7 @@ pub struct PeerFrontiers {
     links: Mutex<BTreeMap<RegionId, Arc<()>>>,
     pub splits: PeerSplits,
     pub cuts: cuts::PeerCuts,
+    pub repair_locks: RepairLocks,
 }
 
 /// What the other regions have confirmed to one shard.

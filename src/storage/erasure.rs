@@ -13,6 +13,7 @@ use tombolo_core::{
     annex::AnnexEntry,
     erasure::{Erased, ErasureSet, Reach, erased_siblings},
     ledger::LedgerPosition,
+    repair::SiblingDiff,
 };
 
 use crate::{
@@ -98,11 +99,21 @@ impl ErasureSearches {
         })
     }
 
-    /// The erased keys that a repair has received, and not merged yet.
-    pub fn staged(&self) -> Search<()> {
+    /// The erased keys or values that a repair has received, and not merged yet.
+    pub fn staged(&self, erased: Erased) -> Search<()> {
         let rule = self.rule;
-        self.search(Kind::Staged, move |erasures, shard, key, _| {
-            Ok(erasures.of_record(rule, &Bytes::copy_from_slice(shard.user_key(key)?)).map(drop))
+        self.search(Kind::Staged, move |erasures, shard, key, value| {
+            let key = Bytes::copy_from_slice(shard.user_key(key)?);
+            let is_value = |diff: &SiblingDiff| match diff {
+                SiblingDiff::Whole(write) => {
+                    write.content.is_present() && erasures.covers_copy(rule, &key, write)
+                }
+                SiblingDiff::Known(_) => false,
+            };
+            let is_found = erasures.of_record(rule, &key).is_some()
+                && (erased == Erased::Keys
+                    || shard.decode_diff(value)?.siblings.iter().any(is_value));
+            Ok(is_found.then_some(()))
         })
     }
 

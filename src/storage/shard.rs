@@ -720,9 +720,10 @@ impl ShardStore {
         self.inner.view.read().folding(namespace).is_none()
     }
 
-    /// Whether a repair has staged records of a namespace, and is not merging them.
-    pub fn has_staged(&self, namespace: NamespaceId) -> bool {
-        self.inner.view.read().staging.get(&namespace).is_some_and(|it| it.folding.is_none())
+    /// The source of a repair that has staged records of a namespace, and is not merging them.
+    pub fn staged_source(&self, namespace: NamespaceId) -> Option<Actor> {
+        let view = self.inner.view.read();
+        view.staging.get(&namespace).filter(|it| it.folding.is_none()).map(|it| it.source)
     }
 
     /// Returns the namespaces into which a repair is being merged.

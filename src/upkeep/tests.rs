@@ -6,9 +6,12 @@ use futures::{FutureExt as _, future::BoxFuture};
 use tombolo_core::{
     Content, Dot, HybridTime, NamespaceId, RegionId, RequestId, ShardId,
     catalog::Namespace,
-    command::{Operation, Write},
+    command::{Operation, Stage, Write},
     erasure::{Erased, ErasureMarks, KeyErasure, Selection},
+    policy::Epoch,
     readers::ReadWrites,
+    record::Sibling,
+    repair::{RecordDiff, SiblingDiff},
 };
 use tombolo_settings::defaults;
 use tombolo_shard::{
@@ -94,6 +97,35 @@ impl Fixture {
         let entry = KeyErasure::catalog_key(DEFAULT, erasure.id);
         self.node.put_in_catalog(entry, erasure.to_bytes()).await;
         erasure.id
+    }
+
+    /// Stages a write of eu, as a repair does.
+    async fn stage(&self, key: &'static str, content: Content) {
+        let shard = self.node.shard();
+        let (source, time) = (shard.actor_of(EU), shard.clock().now());
+        let dot = Dot { actor: source, seq: 1 };
+        let sibling = Sibling { dot, time, epoch: Epoch::ZERO, request: None, content };
+        let diff = RecordDiff {
+            context: [(source, 1)].into_iter().collect(),
+            is_dead: !sibling.content.is_present(),
+            siblings: vec![SiblingDiff::Whole(sibling)],
+            key: key.into(),
+        };
+        let (local, outdated_keys, ledger) = (shard.actor(), Vec::new(), Vec::new());
+        let stage = Stage {
+            namespace: DEFAULT,
+            local,
+            source,
+            time,
+            outdated_keys,
+            diffs: vec![diff],
+            ledger,
+        };
+        assert_eq!(shard.stage(stage, deadline()).await.unwrap().unwrap().changed, 1);
+    }
+
+    fn is_staged(&self) -> bool {
+        self.node.shard().store().staged_source(DEFAULT).is_some_and(|source| source.region == EU)
     }
 
     /// Collects, skips the time that watchers get to read a deletion, and collects again.
@@ -258,6 +290,36 @@ async fn an_erasure_waits_until_the_other_holders_have_the_deletion() {
     assert!(marks.deleted.covers(erasure) && !fixture.log_has("secret-value"));
     assert!(!marks.finished.covers(erasure), "eu has not published its own deletions");
     fixture.node.stop().await;
+}
+
+#[tokio::test]
+async fn an_erasure_waits_for_a_running_repair_and_discards_an_interrupted_one() {
+    let fixture = Fixture::start(1, u64::MAX, u64::MAX).await;
+    let shard = fixture.node.shard();
+    let running = shard.peers().repair_locks.try_lock(DEFAULT);
+    fixture.stage("person", Content::value("secret-value")).await;
+    let erasure = fixture.erase("person").await;
+    assert!(!fixture.marks_after_waiting().await.finished.covers(erasure));
+    assert!(fixture.is_staged());
+
+    drop(running);
+    assert!(fixture.marks_after_waiting().await.finished.covers(erasure));
+    assert!(!fixture.is_staged());
+    fixture.node.stop().await;
+}
+
+/// A repair on a thin link may need many attempts, and each would bring the deletion again.
+#[tokio::test]
+async fn an_erasure_that_clears_early_discards_a_repair_only_for_a_value() {
+    for (content, stays) in [(Content::Tombstone, true), (Content::value("secret-value"), false)] {
+        let fixture = Fixture::start(2, u64::MAX, u64::MAX).await;
+        fixture.stage("person", content).await;
+        let erasure = fixture.erase("person").await;
+        fixture.marks_after_waiting().await;
+        assert!(fixture.marks_after_waiting().await.cleared.covers(erasure));
+        assert_eq!(fixture.is_staged(), stays);
+        fixture.node.stop().await;
+    }
 }
 
 #[tokio::test]

@@ -8,8 +8,14 @@ use tombolo_client::{
         ShardDifferences,
     },
 };
-use tombolo_core::{NamespaceId, Rule, VersionVector, command::Merge, repair::RecordDiff};
-use tombolo_testing::{Cluster, Outcome, TIMEOUT, tombolo, wait_until, with_links_paused};
+use tombolo_core::{
+    NamespaceId, Rule, VersionVector,
+    command::{Merge, Stage},
+    repair::RecordDiff,
+};
+use tombolo_testing::{
+    Cluster, Outcome, TIMEOUT, US_AND_EU, small_log, tombolo, wait_until, with_links_paused,
+};
 
 use crate::api::activity::events;
 
@@ -150,4 +156,24 @@ async fn requested_repairs_end_under_writes_and_keep_what_their_source_has_lost(
     }
     events::wait_for(&us, "repair", "a comparison with eu found damaged data").await;
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_routine_comparison_discards_what_a_needless_repair_has_staged() {
+    let cluster = Cluster::start_configured(&US_AND_EU, 1, small_log).await;
+    let [us, eu] = [0, 1].map(|node| cluster.nodes[node].running().shards().catalog_shard());
+    let namespace = NamespaceId::DEFAULT;
+    let stage = Stage {
+        namespace,
+        local: us.actor(),
+        source: eu.actor(),
+        time: us.clock().now(),
+        outdated_keys: Vec::new(),
+        diffs: vec![RecordDiff::absent("key".into())],
+        ledger: Vec::new(),
+    };
+    let staged = us.stage(stage, Instant::now() + TIMEOUT).await;
+    assert_eq!(staged.unwrap().unwrap().changed, 1);
+    let is_discarded = async || us.store().staged_source(namespace) != Some(eu.actor());
+    wait_until("the staged record is discarded", is_discarded).await;
 }

@@ -29,7 +29,7 @@ use tombolo_core::{
     repair::{self, MissingCause},
 };
 use tombolo_proto::internal::v1 as pb;
-use tombolo_shard::{Shard, ShardError, catalog::Region};
+use tombolo_shard::{Shard, ShardError, catalog::Region, discard_staged};
 use tombolo_tasks::spawn_low_priority;
 use tonic::{Code, Status};
 
@@ -194,7 +194,11 @@ impl Repair {
         }
         let can_regain = self.shard.policies().holds(self.namespace.id);
         if can_regain && purpose == Purpose::Check {
-            return self.regain().await;
+            let outcome = self.regain().await?;
+            if matches!(outcome, Outcome::Equal(_)) {
+                self.discard_needless().await?;
+            }
+            return Ok(outcome);
         }
         if can_regain && purpose == Purpose::CatchUp && self.is_optional {
             // An operator has requested it.
@@ -284,6 +288,21 @@ impl Repair {
             self.shard.wait_folded(self.namespace.id).await;
         }
         Ok(())
+    }
+
+    /// Discards what an interrupted repair has staged, unless another peer may still complete it. A stream can have
+    /// brought the same changes since.
+    async fn discard_needless(&self) -> Result<(), ShardError> {
+        let (id, shard) = (self.namespace.id, &self.shard);
+        let is_other_peer = |source: Actor| {
+            source != self.source
+                && shard.topology().region(source.region).is_some()
+                && shard.store().members().admits(source)
+        };
+        if shard.store().staged_source(id).is_none_or(is_other_peer) {
+            return Ok(());
+        }
+        discard_staged(shard, id, Instant::now() + MERGE_TIMEOUT).await
     }
 
     /// Stages a page. `local` is this region in the incarnation of the comparison.

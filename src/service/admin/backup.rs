@@ -70,7 +70,7 @@ use tombolo_proto::v1::{
     backup_service_server::{BackupService, BackupServiceServer},
     record_backup_request::Report,
 };
-use tombolo_shard::{Consistency, Shard, ShardError};
+use tombolo_shard::{Consistency, NO_SOURCE, Shard, ShardError};
 use tombolo_tasks::{Pace, spawn_low_priority};
 use tonic::{Request, Response, Status};
 
@@ -96,8 +96,6 @@ const MESSAGES_BUFFERED: usize = 4;
 const KEEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The source of imported data. No region has this number.
 const SOURCE: Actor = Actor { region: RegionId(u16::MAX), incarnation: 1 };
-/// A source without data. What has been staged from another one is then discarded.
-const NO_SOURCE: Actor = Actor { region: RegionId(u16::MAX - 1), incarnation: 1 };
 
 type ExportStream = BoxStream<'static, Result<pb::ExportShardResponse, Status>>;
 

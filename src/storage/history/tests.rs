@@ -83,7 +83,7 @@ proptest! {
         shard.apply(&history.entries).unwrap();
         let state = history.states.last().unwrap();
         // An unfinished repair has ledger entries of writes that are not applied yet.
-        for namespace in [LWW, SIBLINGS].into_iter().filter(|&it| !shard.has_staged(it)) {
+        for namespace in [LWW, SIBLINGS].into_iter().filter(|&it| shard.staged_source(it).is_none()) {
             (0..6).for_each(|key| check(&shard, state, namespace, &format!("key-{key}")));
         }
     }

@@ -18,7 +18,8 @@ use tombolo_core::{
     level,
     readers::ERASURE_WAIT_MS,
 };
-use tombolo_shard::{Shard, ShardError, catalog::NamespaceErasures, readers_of};
+use tombolo_shard::{Shard, ShardError, catalog::NamespaceErasures, discard_staged, readers_of};
+use tombolo_storage::ErasureSearches;
 use tombolo_tasks::Pass;
 
 use super::{Cleaner, PROPOSAL_TIMEOUT, late::LateLimit};
@@ -213,7 +214,7 @@ impl Steps<'_> {
             return Ok(());
         }
         let searches = self.searches(&marks.finished, &moment.erasures).await?;
-        if self.finds_any(searches.staged()).await? {
+        if self.awaits_repair(&searches, Erased::Keys).await? {
             return Ok(());
         }
         self.remove_tombstones(&searches).await?;
@@ -257,7 +258,7 @@ impl Steps<'_> {
         // Readers can register before all regions have the level, and would lose the deletions with the values.
         let begun = searches.erasures.last_time().unwrap_or_default();
         if (searches.level < level::ERASED_LOGS && self.awaits_reader(frontier, begun).await?)
-            || self.finds_any(searches.staged()).await?
+            || self.awaits_repair(&searches, Erased::Values).await?
         {
             return Ok(false);
         }
@@ -282,6 +283,21 @@ impl Steps<'_> {
         let passed = readers.passed(id, writes, &self.shard.store().trimmed(id));
         Ok(!passed.covers_all(writes)
             && now.physical_ms().abs_diff(begun.physical_ms()) < ERASURE_WAIT_MS)
+    }
+
+    /// Whether a repair has staged what must go. If it was interrupted, its records are discarded, because it may never
+    /// continue.
+    async fn awaits_repair(
+        &self,
+        searches: &ErasureSearches,
+        erased: Erased,
+    ) -> Result<bool, ShardError> {
+        let id = self.namespace.id;
+        let is_staged = self.finds_any(searches.staged(erased)).await?;
+        if is_staged && let Some(_lock) = self.shard.peers().repair_locks.try_lock(id) {
+            discard_staged(self.shard, id, Instant::now() + PROPOSAL_TIMEOUT).await?;
+        }
+        Ok(is_staged)
     }
 
     /// The other regions that may have values, and are not fenced.
