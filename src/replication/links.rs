@@ -106,6 +106,7 @@ impl Links {
             let stop = shutdown.child_token();
             let pullers = control.shards.tasks().group();
             // Read only once: the loop below notices any later change.
+            let term = leadership.borrow().term;
             let was_leader = shard.is_leader();
             if was_leader {
                 pullers.spawn("folding", folding::run(shard.clone(), stop.clone()));
@@ -155,8 +156,10 @@ impl Links {
                     }
                 }
             }
+            // A leader in between may have discarded what a running repair has staged.
             let is_unchanged = || {
-                *shard.topology().regions() == *current_regions
+                leadership.borrow().term == term
+                    && *shard.topology().regions() == *current_regions
                     && shard.store().members() == current_members
             };
             while shard.is_leader() == was_leader && (!was_leader || is_unchanged()) {

@@ -60,7 +60,7 @@ pub async fn discard_staged(
     deadline: Instant,
 ) -> Result<(), ShardError> {
     let local = shard.actor();
-    // An import takes no lock, but runs only in a region that is not active.
+    // An import takes no lock, but its region is joining until it ends.
     if shard.own_member().state != MemberState::Active
         || shard.store().staged_source(namespace).is_none_or(|source| source == NO_SOURCE)
     {

@@ -104,15 +104,18 @@ impl ErasureSearches {
         let rule = self.rule;
         self.search(Kind::Staged, move |erasures, shard, key, value| {
             let key = Bytes::copy_from_slice(shard.user_key(key)?);
-            let is_value = |diff: &SiblingDiff| match diff {
+            if erasures.of_record(rule, &key).is_none() {
+                return Ok(None);
+            }
+            let (diff, wants_keys) = (shard.decode_diff(value)?, erased == Erased::Keys);
+            let is_erased = |sibling: &SiblingDiff| match sibling {
                 SiblingDiff::Whole(write) => {
-                    write.content.is_present() && erasures.covers_copy(rule, &key, write)
+                    (wants_keys || write.content.is_present())
+                        && erasures.covers_copy(rule, &key, write)
                 }
                 SiblingDiff::Known(_) => false,
             };
-            let is_found = erasures.of_record(rule, &key).is_some()
-                && (erased == Erased::Keys
-                    || shard.decode_diff(value)?.siblings.iter().any(is_value));
+            let is_found = (wants_keys && diff.is_dead) || diff.siblings.iter().any(is_erased);
             Ok(is_found.then_some(()))
         })
     }

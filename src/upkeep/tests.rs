@@ -294,17 +294,29 @@ async fn an_erasure_waits_until_the_other_holders_have_the_deletion() {
 
 #[tokio::test]
 async fn an_erasure_waits_for_a_running_repair_and_discards_an_interrupted_one() {
-    let fixture = Fixture::start(1, u64::MAX, u64::MAX).await;
-    let shard = fixture.node.shard();
-    let running = shard.peers().repair_locks.try_lock(DEFAULT);
-    fixture.stage("person", Content::value("secret-value")).await;
-    let erasure = fixture.erase("person").await;
-    assert!(!fixture.marks_after_waiting().await.finished.covers(erasure));
-    assert!(fixture.is_staged());
+    for content in [Content::value("secret-value"), Content::Tombstone] {
+        let fixture = Fixture::start(1, u64::MAX, u64::MAX).await;
+        let running = fixture.node.shard().peers().repair_locks.try_lock(DEFAULT);
+        fixture.stage("person", content).await;
+        let erasure = fixture.erase("person").await;
+        assert!(!fixture.marks_after_waiting().await.finished.covers(erasure));
+        assert!(fixture.is_staged());
 
-    drop(running);
+        drop(running);
+        assert!(fixture.marks_after_waiting().await.finished.covers(erasure));
+        assert!(!fixture.is_staged());
+        fixture.node.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn an_erasure_leaves_a_later_value_that_a_repair_has_staged() {
+    let fixture = Fixture::start(1, u64::MAX, u64::MAX).await;
+    let erasure = fixture.erase("person").await;
+    fixture.node.shard().clock().set_offset_ms(100);
+    fixture.stage("person", Content::value("later-value")).await;
     assert!(fixture.marks_after_waiting().await.finished.covers(erasure));
-    assert!(!fixture.is_staged());
+    assert!(fixture.is_staged());
     fixture.node.stop().await;
 }
 
@@ -331,6 +343,7 @@ async fn a_purge_removes_an_erased_value_from_the_store_and_the_raft_log() {
     node.shards.tasks().spawn("erasure", fixture.upkeep.purges.clone().run(node.shutdown.clone()));
     node.put("neighbour", Content::value("other-value")).await;
     node.put("person", Content::value(SECRET)).await;
+    fixture.stage("person", Content::value(SECRET)).await;
     node.shard().store().store().flush().unwrap();
     assert!(["data", "log"].iter().all(|dir| files_have(&node.dir.path().join(dir), SECRET)));
 

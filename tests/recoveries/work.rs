@@ -147,5 +147,6 @@ impl Cell {
 fn has_staged(node: &TestNode, region: &str, name: &str) -> bool {
     let shards = node.running().shards();
     let id = shards.catalog().current().iter().find(|it| it.name == name).unwrap().id;
-    node.config.region == region && shards.led().any(|shard| shard.store().has_staged(id))
+    node.config.region == region
+        && shards.led().any(|shard| shard.store().staged_source(id).is_some())
 }

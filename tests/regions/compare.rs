@@ -176,4 +176,5 @@ async fn a_routine_comparison_discards_what_a_needless_repair_has_staged() {
     assert_eq!(staged.unwrap().unwrap().changed, 1);
     let is_discarded = async || us.store().staged_source(namespace) != Some(eu.actor());
     wait_until("the staged record is discarded", is_discarded).await;
+    cluster.stop().await;
 }

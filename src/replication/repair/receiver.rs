@@ -196,7 +196,8 @@ impl Repair {
         if can_regain && purpose == Purpose::Check {
             let outcome = self.regain().await?;
             if matches!(outcome, Outcome::Equal(_)) {
-                self.discard_needless().await?;
+                // The next comparison tries again.
+                self.discard_needless().await.ok();
             }
             return Ok(outcome);
         }

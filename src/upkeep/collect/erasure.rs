@@ -293,11 +293,12 @@ impl Steps<'_> {
         erased: Erased,
     ) -> Result<bool, ShardError> {
         let id = self.namespace.id;
-        let is_staged = self.finds_any(searches.staged(erased)).await?;
-        if is_staged && let Some(_lock) = self.shard.peers().repair_locks.try_lock(id) {
-            discard_staged(self.shard, id, Instant::now() + PROPOSAL_TIMEOUT).await?;
+        if !self.finds_any(searches.staged(erased)).await? {
+            return Ok(false);
         }
-        Ok(is_staged)
+        let Some(_lock) = self.shard.peers().repair_locks.try_lock(id) else { return Ok(true) };
+        discard_staged(self.shard, id, Instant::now() + PROPOSAL_TIMEOUT).await?;
+        self.finds_any(searches.staged(erased)).await
     }
 
     /// The other regions that may have values, and are not fenced.
