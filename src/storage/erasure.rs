@@ -107,7 +107,8 @@ impl ErasureSearches {
             if erasures.of_record(rule, &key).is_none() {
                 return Ok(None);
             }
-            let (diff, wants_keys) = (shard.decode_diff(value)?, erased == Erased::Keys);
+            let diff = shard.decode_diff(value)?;
+            let wants_keys = erased == Erased::Keys;
             let is_erased = |sibling: &SiblingDiff| match sibling {
                 SiblingDiff::Whole(write) => {
                     (wants_keys || write.content.is_present())

@@ -723,7 +723,8 @@ impl ShardStore {
     /// The source of a repair that has staged records of a namespace, and is not merging them.
     pub fn staged_source(&self, namespace: NamespaceId) -> Option<Actor> {
         let view = self.inner.view.read();
-        view.staging.get(&namespace).filter(|it| it.folding.is_none()).map(|it| it.source)
+        let staging = view.staging.get(&namespace)?;
+        staging.folding.is_none().then_some(staging.source)
     }
 
     /// Returns the namespaces into which a repair is being merged.

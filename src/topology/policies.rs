@@ -76,7 +76,7 @@ pub struct PolicyView {
 impl PolicyView {
     /// The policy of a namespace, or version 0.
     pub fn in_force(&self, namespace: &Namespace) -> NamespacePolicy {
-        let listed = self.namespaces.get(&namespace.id).map(|it| it.policy.clone());
+        let listed = self.namespaces.get(&namespace.id).map(|listed| listed.policy.clone());
         listed.unwrap_or_else(|| NamespacePolicy::initial(namespace))
     }
 

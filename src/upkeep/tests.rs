@@ -102,7 +102,8 @@ impl Fixture {
     /// Stages a write of eu, as a repair does.
     async fn stage(&self, key: &'static str, content: Content) {
         let shard = self.node.shard();
-        let (source, time) = (shard.actor_of(EU), shard.clock().now());
+        let source = shard.actor_of(EU);
+        let time = shard.clock().now();
         let dot = Dot { actor: source, seq: 1 };
         let sibling = Sibling { dot, time, epoch: Epoch::ZERO, request: None, content };
         let diff = RecordDiff {

@@ -294,7 +294,8 @@ impl Repair {
     /// Discards what an interrupted repair has staged, unless another peer may still complete it. A stream can have
     /// brought the same changes since.
     async fn discard_needless(&self) -> Result<(), ShardError> {
-        let (id, shard) = (self.namespace.id, &self.shard);
+        let id = self.namespace.id;
+        let shard = &self.shard;
         let is_other_peer = |source: Actor| {
             source != self.source
                 && shard.topology().region(source.region).is_some()
