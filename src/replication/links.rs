@@ -141,7 +141,6 @@ impl Links {
                         statuses: Arc::clone(&statuses),
                         paths: Arc::clone(&paths),
                         rate_limiter,
-                        repair_locks: shard.peers().repair_locks.clone(),
                         repair_slots: repair_slots.clone(),
                         config: config.clone(),
                         tracer: tracer.clone(),

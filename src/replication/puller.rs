@@ -78,8 +78,6 @@ pub(crate) struct Puller {
     pub(crate) paths: Arc<Paths>,
     /// Shared by all pullers of the node from the same peer.
     pub(crate) rate_limiter: Arc<RateLimiter>,
-    /// Shared by all pullers of the shard.
-    pub(crate) repair_locks: RepairLocks,
     /// Shared by all pullers of the node.
     pub(crate) repair_slots: RepairSlots,
     pub(crate) config: ReplicationConfig,
@@ -145,6 +143,10 @@ impl From<RepairError> for PullError {
 }
 
 impl Puller {
+    pub(crate) fn repair_locks(&self) -> &RepairLocks {
+        &self.shard.peers().repair_locks
+    }
+
     /// Pulls until `shutdown` fires: the node stops, or no longer leads the shard.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
         let mut backoff = Backoff::new(self.config.retry_min, self.config.retry_max);

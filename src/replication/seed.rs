@@ -154,7 +154,7 @@ impl Puller {
             theirs.stamp == Stamp::ZERO && !theirs.is_holding && theirs.created == namespace.created
         });
         // Recording drops the pages of an unfinished copy, so no copy may be running.
-        if is_frozen && let Some(_lock) = self.repair_locks.try_lock(namespace.id) {
+        if is_frozen && let Some(_lock) = self.repair_locks().try_lock(namespace.id) {
             let deadline = Instant::now() + INGEST_TIMEOUT;
             let initial = NamespacePolicy::initial(namespace);
             self.shard.policies().record_policy(initial, false, deadline).await?;
@@ -178,7 +178,7 @@ impl Puller {
         namespace: Arc<Namespace>,
     ) -> Result<bool, PullError> {
         let id = namespace.id;
-        if !self.repair_locks.is_locked(id) {
+        if !self.repair_locks().is_locked(id) {
             self.set_phase(id, LinkPhase::Seeding);
         }
         match self.copy(address, source, namespace, false).await {
@@ -200,7 +200,7 @@ impl Puller {
         accepts_leaver: bool,
     ) -> Result<Option<Members>, RepairError> {
         let (id, own) = (namespace.id, self.shard.own_member());
-        let Some(_lock) = self.repair_locks.try_lock(id) else { return Ok(None) };
+        let Some(lock) = self.repair_locks().try_lock(id) else { return Ok(None) };
         let slots = self.repair_slots.of(&self.shard, id);
         let Some(_slot) = slots.acquire(Purpose::Seed).await else { return Ok(None) };
         let mut source_members = Members::new();
@@ -208,7 +208,7 @@ impl Puller {
             let started_at = Instant::now();
             let mut repair = self.repair(address, source, Arc::clone(&namespace));
             repair.accepts_leaver = accepts_leaver;
-            let outcome = repair.run(Purpose::Seed).await;
+            let outcome = repair.run(Purpose::Seed, &lock).await;
             let progress = self.statuses.take_repair(self.key(id));
             let outcome = outcome?;
             tracing::info!(

@@ -74,7 +74,7 @@ pub use policy::{ShardPolicies, Urgent, holders::Holders, lease};
 pub use quota::{Quota, QuotaKind, QuotaObstacle};
 pub use read::{Consistency, end_of_prefix};
 pub use readers::{readers_of, register_reader, release_readers};
-pub use repairs::{NO_SOURCE, RepairLock, RepairLocks, discard_staged};
+pub use repairs::{IMPORT, NO_SOURCE, RepairLock, RepairLocks};
 pub use restore::Restore;
 pub use results::{AppliedPart, KeptResults};
 pub use risk::{AtRisk, RiskSize, WritesAtRisk};
@@ -83,7 +83,7 @@ pub use shard::{Revision, Shard};
 pub use shards::{NotHere, Shards};
 pub use status::{QuotaSizes, ShardStatus};
 pub use stuck::STUCK_AGE;
-pub use tombolo_consensus::{Balancer, Disks, Fence, FitNodes, Leadership};
+pub use tombolo_consensus::{Balancer, Disks, Fence, FitNodes, Leadership, ReadError};
 pub use tombolo_core::command::WriteOutcome;
 pub use tombolo_topology::{
     Clock, ClockConfig, ClockError, LedgerConfig, NodeClock, PlacementConfig, RegionClock,

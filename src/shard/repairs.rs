@@ -9,6 +9,8 @@ use tombolo_core::{Actor, MemberState, NamespaceId, RegionId, command::Stage};
 
 use crate::{error::ShardError, shard::Shard};
 
+/// The source of imported data. No region has this number.
+pub const IMPORT: Actor = Actor { region: RegionId(u16::MAX), incarnation: 1 };
 /// A source without data. What has been staged from another one is then discarded.
 pub const NO_SOURCE: Actor = Actor { region: RegionId(u16::MAX - 1), incarnation: 1 };
 
@@ -49,27 +51,36 @@ impl Drop for RepairLock {
     }
 }
 
-/// Discards what an interrupted repair or import has staged. Only on the leader, and with the namespace's [`RepairLock`]:
-/// a running repair would complete without its earlier records.
-///
-/// # Errors
-/// See [`ShardError`]. Safe to repeat.
-pub async fn discard_staged(
-    shard: &Shard,
-    namespace: NamespaceId,
-    deadline: Instant,
-) -> Result<(), ShardError> {
-    let local = shard.actor();
-    // An import takes no lock, but its region is joining until it ends.
-    if shard.own_member().state != MemberState::Active
-        || shard.store().staged_source(namespace).is_none_or(|source| source == NO_SOURCE)
-    {
-        return Ok(());
+impl RepairLock {
+    /// Discards what an interrupted repair or import has staged. Only on the leader. It needs the lock, because a running
+    /// repair would complete without its earlier records.
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn discard_staged(&self, shard: &Shard, deadline: Instant) -> Result<(), ShardError> {
+        let namespace = self.namespace;
+        let local = shard.actor();
+        // An import takes no lock. It can complete while the region joins, or in an empty namespace of a lone region.
+        let is_kept = |source| match source {
+            IMPORT => shard.topology().peers().is_empty() && shard.frontier(namespace).is_empty(),
+            source => source == NO_SOURCE,
+        };
+        if shard.own_member().state != MemberState::Active
+            || shard.store().staged_source(namespace).is_none_or(is_kept)
+        {
+            return Ok(());
+        }
+        let stage = Stage {
+            namespace,
+            local,
+            source: NO_SOURCE,
+            time: shard.clock().now(),
+            outdated_keys: Vec::new(),
+            diffs: Vec::new(),
+            ledger: Vec::new(),
+        };
+        shard.execute_from_source(stage, deadline).await.map(drop)
     }
-    let (outdated_keys, diffs, ledger) = Default::default();
-    let time = shard.clock().now();
-    let stage = Stage { namespace, local, source: NO_SOURCE, time, outdated_keys, diffs, ledger };
-    shard.execute_from_source(stage, deadline).await.map(drop)
 }
 
 #[cfg(test)]
@@ -79,7 +90,8 @@ mod tests {
     #[test]
     fn a_namespace_has_one_repair_at_a_time() {
         let locks = RepairLocks::default();
-        let (first, second) = (NamespaceId(1), NamespaceId(2));
+        let first = NamespaceId(1);
+        let second = NamespaceId(2);
         let lock = locks.try_lock(first).unwrap();
         assert!(locks.try_lock(first).is_none());
         assert!(locks.try_lock(second).is_some(), "the lock is dropped immediately");

@@ -112,15 +112,14 @@ impl Fixture {
             siblings: vec![SiblingDiff::Whole(sibling)],
             key: key.into(),
         };
-        let (local, outdated_keys, ledger) = (shard.actor(), Vec::new(), Vec::new());
         let stage = Stage {
             namespace: DEFAULT,
-            local,
+            local: shard.actor(),
             source,
             time,
-            outdated_keys,
+            outdated_keys: Vec::new(),
             diffs: vec![diff],
-            ledger,
+            ledger: Vec::new(),
         };
         assert_eq!(shard.stage(stage, deadline()).await.unwrap().unwrap().changed, 1);
     }

@@ -32,7 +32,7 @@ impl Stream<'_> {
                     .collect()
             };
             if let Some((earlier, since)) =
-                lead.as_ref().filter(|_| !puller.repair_locks.is_locked(id))
+                lead.as_ref().filter(|_| !puller.repair_locks().is_locked(id))
                 && let lacking = beyond(earlier)
                 && !lacking.is_empty()
             {

@@ -157,7 +157,7 @@ impl Stream<'_> {
             if slot.is_none() && !is_awaited {
                 continue;
             }
-            let Some(lock) = puller.repair_locks.try_lock(id) else { continue };
+            let Some(lock) = puller.repair_locks().try_lock(id) else { continue };
             if purpose == Purpose::CatchUp {
                 puller.statuses.update(puller.key(id), |status| {
                     status.phase = LinkPhase::Repairing;
@@ -168,8 +168,8 @@ impl Stream<'_> {
             let mut repair = puller.repair(self.address, self.source, namespace);
             repair.is_optional = subscription.trimmed.is_none();
             let running: BoxFuture<'static, FinishedRepair> = Box::pin(async move {
-                let _guards = (slot, lock);
-                (id, purpose, repair.run(purpose).await)
+                let _slot = slot;
+                (id, purpose, repair.run(purpose, &lock).await)
             });
             if has_rate {
                 self.repairs.paced.push(running);

@@ -125,7 +125,7 @@ impl<'a> Stream<'a> {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut waited_for = shard.peers().watch_awaited();
         let mut silence = (Watchdog::new(self.age()), stream.motion().allowance());
-        let mut repair_locks = self.puller.repair_locks.watch();
+        let mut repair_locks = self.puller.repair_locks().watch();
         let stopped = |_| PullError::Stopped;
         self.puller.drop_links_except(&self.puller.linked_namespaces());
         self.follow_changes().await?;
@@ -403,7 +403,7 @@ impl<'a> Stream<'a> {
         for id in after.into_iter().chain(before) {
             let Some(subscription) = self.subscriptions.get_mut(&id) else { continue };
             if subscription.pending.is_empty()
-                || self.puller.repair_locks.is_locked(id)
+                || self.puller.repair_locks().is_locked(id)
                 || self.gate.may_use(id, subscription.pending_stamp, Payload::Changes).is_err()
             {
                 continue;
@@ -513,7 +513,7 @@ impl<'a> Stream<'a> {
         let working = self.working.iter().filter_map(|id| self.subscriptions.get(id));
         let missing = working.filter(is_watched).find_map(|it| it.pending.waits_for());
         // A repair at a rate may take days, and delays no namespace that is watched here.
-        let locked = self.puller.repair_locks.watch().borrow().clone();
+        let locked = self.puller.repair_locks().watch().borrow().clone();
         let is_repairing = locked.into_iter().any(|id| policy_rate(&self.puller.shard, id) == 0);
         let is_waiting = !is_repairing && (missing.is_some() || self.ingest.is_some());
         if self.watchdog.has_expired(is_waiting, limit, self.opened_at.elapsed()) {

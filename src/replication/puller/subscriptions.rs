@@ -307,8 +307,9 @@ impl Stream<'_> {
         let mut stuck = self.working.clone();
         stuck.retain(|&id| {
             let Some(it) = self.subscriptions.get_mut(&id) else { return false };
-            let is_waiting =
-                !it.pending.is_empty() && !it.is_paced() && !self.puller.repair_locks.is_locked(id);
+            let is_waiting = !it.pending.is_empty()
+                && !it.is_paced()
+                && !self.puller.repair_locks().is_locked(id);
             it.watchdog.has_expired(is_waiting, self.puller.config.watchdog, now) && it.has_policy()
         });
         for id in stuck {

@@ -29,7 +29,7 @@ use tombolo_core::{
     repair::{self, MissingCause},
 };
 use tombolo_proto::internal::v1 as pb;
-use tombolo_shard::{Shard, ShardError, catalog::Region, discard_staged};
+use tombolo_shard::{RepairLock, Shard, ShardError, catalog::Region};
 use tombolo_tasks::spawn_low_priority;
 use tonic::{Code, Status};
 
@@ -187,7 +187,11 @@ impl Repair {
 
     /// Cancellation safe: staged records are invisible, and the next repair from the same region
     /// reuses them.
-    pub(crate) async fn run(self, purpose: Purpose) -> Result<Outcome, RepairError> {
+    pub(crate) async fn run(
+        self,
+        purpose: Purpose,
+        lock: &RepairLock,
+    ) -> Result<Outcome, RepairError> {
         self.gate().may_repair(self.namespace.id)?;
         if purpose != Purpose::Check {
             self.finish_earlier_repair().await?;
@@ -197,7 +201,7 @@ impl Repair {
             let outcome = self.regain().await?;
             if matches!(outcome, Outcome::Equal(_)) {
                 // The next comparison tries again.
-                self.discard_needless().await.ok();
+                self.discard_needless(lock).await.ok();
             }
             return Ok(outcome);
         }
@@ -293,7 +297,7 @@ impl Repair {
 
     /// Discards what an interrupted repair has staged, unless another peer may still complete it. A stream can have
     /// brought the same changes since.
-    async fn discard_needless(&self) -> Result<(), ShardError> {
+    async fn discard_needless(&self, lock: &RepairLock) -> Result<(), ShardError> {
         let id = self.namespace.id;
         let shard = &self.shard;
         let is_other_peer = |source: Actor| {
@@ -304,7 +308,7 @@ impl Repair {
         if shard.store().staged_source(id).is_none_or(is_other_peer) {
             return Ok(());
         }
-        discard_staged(shard, id, Instant::now() + MERGE_TIMEOUT).await
+        lock.discard_staged(shard, Instant::now() + MERGE_TIMEOUT).await
     }
 
     /// Stages a page. `local` is this region in the incarnation of the comparison.

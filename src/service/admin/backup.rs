@@ -41,7 +41,7 @@ use futures::{StreamExt as _, stream::BoxStream};
 use tokio::{runtime::Handle, sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::{
-    Actor, HybridTime, MemberState, NamespaceId, RegionId, Rule, ShardId, VersionVector,
+    Actor, HybridTime, MemberState, NamespaceId, Rule, ShardId, VersionVector,
     branch::Branches,
     catalog::{
         BackupReport, CompleteBackup, ContinuousBackup, FailedBackup, PolicyEntry as _, Region,
@@ -70,7 +70,7 @@ use tombolo_proto::v1::{
     backup_service_server::{BackupService, BackupServiceServer},
     record_backup_request::Report,
 };
-use tombolo_shard::{Consistency, NO_SOURCE, Shard, ShardError};
+use tombolo_shard::{Consistency, IMPORT, NO_SOURCE, Shard, ShardError};
 use tombolo_tasks::{Pace, spawn_low_priority};
 use tonic::{Request, Response, Status};
 
@@ -94,8 +94,6 @@ const REPORT_CHARS_MAX: usize = 1000;
 const MESSAGES_BUFFERED: usize = 4;
 /// A node that is slower gets the next renewal of its pins.
 const KEEP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The source of imported data. No region has this number.
-const SOURCE: Actor = Actor { region: RegionId(u16::MAX), incarnation: 1 };
 
 type ExportStream = BoxStream<'static, Result<pb::ExportShardResponse, Status>>;
 
@@ -306,7 +304,7 @@ impl BackupApi {
         let mut stage = Stage {
             namespace,
             local,
-            source: if is_beginning { NO_SOURCE } else { SOURCE },
+            source: if is_beginning { NO_SOURCE } else { IMPORT },
             time: shard.clock().now(),
             outdated_keys: Vec::new(),
             diffs: decode_records(namespace, items.records)?,
@@ -332,12 +330,11 @@ impl BackupApi {
         // Fails if the namespace has data already.
         let since = VersionVector::new();
         let time = shard.clock().now();
-        let source = SOURCE;
         let advance = Advance {
             namespace,
             rule,
             local,
-            source,
+            source: IMPORT,
             time,
             since,
             source_frontier,

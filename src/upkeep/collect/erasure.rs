@@ -18,7 +18,7 @@ use tombolo_core::{
     level,
     readers::ERASURE_WAIT_MS,
 };
-use tombolo_shard::{Shard, ShardError, catalog::NamespaceErasures, discard_staged, readers_of};
+use tombolo_shard::{Shard, ShardError, catalog::NamespaceErasures, readers_of};
 use tombolo_storage::ErasureSearches;
 use tombolo_tasks::Pass;
 
@@ -296,8 +296,8 @@ impl Steps<'_> {
         if !self.finds_any(searches.staged(erased)).await? {
             return Ok(false);
         }
-        let Some(_lock) = self.shard.peers().repair_locks.try_lock(id) else { return Ok(true) };
-        discard_staged(self.shard, id, Instant::now() + PROPOSAL_TIMEOUT).await?;
+        let Some(lock) = self.shard.peers().repair_locks.try_lock(id) else { return Ok(true) };
+        lock.discard_staged(self.shard, Instant::now() + PROPOSAL_TIMEOUT).await?;
         self.finds_any(searches.staged(erased)).await
     }
 
