@@ -26,12 +26,12 @@ use tokio_util::{
 };
 use tonic::{Extensions, transport::server::Connected};
 
-use crate::{Motion, limits::Slot, names::Principal, security::Open};
+use crate::{Motion, limits::Slot, names::Principal, outbox::Outbox, security::Open};
 
 /// Size of the first read. An HTTP/2 server begins with a frame of its settings, which is smaller.
 const FIRST_READ_BYTES: usize = 256;
-/// Size of the first bytes of an HTTP/2 connection, and the time limit for them.
-const PREFACE_BYTES: usize = 24;
+/// The first bytes of every HTTP/2 client, and the time limit for them.
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Concurrent calls of a connection that need no credentials. Each uses memory for as long as its
 /// caller withholds the request, or does not read the response.
@@ -116,7 +116,7 @@ pub(crate) enum Patience {
 struct Deadline {
     sleep: Pin<Box<Sleep>>,
     patience: Patience,
-    /// Bytes of the preface that have not arrived yet.
+    /// Counts down the first bytes, which may be a preface.
     missing: usize,
     /// Shared with each [`Busy`].
     busy: Arc<()>,
@@ -145,6 +145,8 @@ pub struct Connection {
     caller: Caller,
     /// Bytes that were read ahead.
     early: Vec<u8>,
+    /// Only for HTTP/2.
+    pub(crate) outbox: Option<Outbox>,
     /// Ends the connection when its peer's certificate is no longer valid.
     end: Option<(Arc<Open>, Pin<Box<WaitForCancellationFutureOwned>>)>,
     /// Ends the connection when its server has stopped.
@@ -182,8 +184,18 @@ impl Connection {
     }
 
     fn new(io: Io, caller: Caller) -> Self {
-        let (end, cut, deadline, slot, read_pause) = (None, None, None, None, None);
-        Self { io, caller, early: Vec::new(), end, cut, deadline, slot, read_pause, burst_bytes: 0 }
+        Self {
+            io,
+            caller,
+            early: Vec::new(),
+            outbox: None,
+            end: None,
+            cut: None,
+            deadline: None,
+            slot: None,
+            read_pause: None,
+            burst_bytes: 0,
+        }
     }
 
     /// A connection that this process has accepted.
@@ -197,7 +209,7 @@ impl Connection {
         };
         let sleep = Box::pin(tokio::time::sleep(time));
         let deadline =
-            Some(Deadline { sleep, patience, missing: PREFACE_BYTES, busy: Arc::default() });
+            Some(Deadline { sleep, patience, missing: PREFACE.len(), busy: Arc::default() });
         Self { deadline, slot, ..self }
     }
 
@@ -206,7 +218,8 @@ impl Connection {
     }
 
     /// Makes writes wait for the network instead of filling the system's buffer. That is only an optimization.
-    pub(crate) fn keep_send_queue_short(&self) {
+    pub(crate) fn keep_send_queue_short(&mut self) {
+        self.outbox = None;
         #[cfg(target_os = "linux")]
         if let Socket::Left(tcp) = match &self.io {
             Either::Left(socket) => socket,
@@ -224,19 +237,6 @@ impl Connection {
     /// For a port that closes idle connections.
     pub fn activity(&self) -> Activity {
         Activity(self.deadline.as_ref().map(|it| Arc::downgrade(&it.busy)).unwrap_or_default())
-    }
-
-    /// Counts a write as activity.
-    fn after_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        if let Poll::Ready(Ok(bytes)) = written {
-            self.caller.motion.count(bytes);
-        }
-        if let Some(deadline) = &mut self.deadline
-            && written.is_ready()
-        {
-            deadline.extend();
-        }
-        written
     }
 
     /// Waits for the first bytes of the server. Until then, it may still refuse this process's
@@ -329,23 +329,38 @@ impl AsyncRead for Connection {
             let text = "the certificate of the other end is no longer valid";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, text)));
         }
-        ready!(this.poll_read_pause(context));
+        let read = this.poll_read_socket(context, buffer);
+        if let (Poll::Pending, Some(outbox)) = (&read, &mut this.outbox) {
+            outbox.begin_turn(&mut this.io, context)?;
+        }
+        read
+    }
+}
+
+impl Connection {
+    fn poll_read_socket(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(self.poll_read_pause(context));
         let filled = buffer.filled().len();
-        let read = Pin::new(&mut this.io).poll_read(context, buffer);
-        this.caller.motion.count(buffer.filled().len() - filled);
-        this.burst_bytes = if read.is_ready() {
-            this.burst_bytes.saturating_add(buffer.filled().len() - filled)
-        } else {
-            0
-        };
-        let Some(deadline) = &mut this.deadline else { return read };
+        let read = Pin::new(&mut self.io).poll_read(context, buffer);
+        let bytes = &buffer.filled()[filled..];
+        self.caller.motion.count(bytes.len());
+        self.burst_bytes =
+            if read.is_ready() { self.burst_bytes.saturating_add(bytes.len()) } else { 0 };
+        let Some(deadline) = &mut self.deadline else { return read };
         if read.is_pending() {
             ready!(deadline.poll_end(context));
             let text = "the caller sent no request";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, text)));
         }
-        if deadline.is_met(buffer.filled().len() - filled) {
-            this.deadline = None;
+        if deadline.missing == PREFACE.len() && bytes.starts_with(PREFACE) {
+            self.outbox = Some(Outbox::default());
+        }
+        if deadline.is_met(bytes.len()) {
+            self.deadline = None;
         }
         read
     }
@@ -370,11 +385,9 @@ impl Deadline {
 
     /// Whether the connection needs no deadline any more, after it received `bytes`.
     fn is_met(&mut self, bytes: usize) -> bool {
+        self.missing = self.missing.saturating_sub(bytes);
         match self.patience {
-            Patience::ForPreface => {
-                self.missing = self.missing.saturating_sub(bytes);
-                self.missing == 0
-            }
+            Patience::ForPreface => self.missing == 0,
             Patience::Always(_) => {
                 self.extend();
                 false
@@ -389,21 +402,24 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let this = self.get_mut();
-        this.check_open(context)?;
-        let written = Pin::new(&mut this.io).poll_write(context, bytes);
-        this.after_write(written)
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_cut(context)?;
-        Pin::new(&mut this.io).poll_flush(context)
+        match &mut this.outbox {
+            Some(outbox) => outbox.poll_flush(&mut this.io, context),
+            None => Pin::new(&mut this.io).poll_flush(context),
+        }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_cut(context)?;
+        if let Some(outbox) = &mut this.outbox {
+            ready!(outbox.poll_send(&mut this.io, context))?;
+        }
         Pin::new(&mut this.io).poll_shutdown(context)
     }
 
@@ -414,8 +430,15 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check_open(context)?;
-        let written = Pin::new(&mut this.io).poll_write_vectored(context, buffers);
-        this.after_write(written)
+        let written = ready!(match &mut this.outbox {
+            Some(outbox) => outbox.poll_write(&mut this.io, context, buffers),
+            None => Pin::new(&mut this.io).poll_write_vectored(context, buffers),
+        })?;
+        this.caller.motion.count(written);
+        if let Some(deadline) = &mut this.deadline {
+            deadline.extend();
+        }
+        Poll::Ready(Ok(written))
     }
 
     fn is_write_vectored(&self) -> bool {

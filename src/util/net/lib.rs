@@ -3,7 +3,7 @@
 //! Invariants:
 //! * Channels connect on first use and reconnect automatically, so a peer may start later or
 //!   restart.
-//! * Small messages are sent at once (`TCP_NODELAY`), in both directions.
+//! * Small messages wait for no timer (`TCP_NODELAY`), in both directions. Those that are ready together share a write.
 //!
 //! Not here: messages, retries, and the choice of a peer.
 
@@ -18,6 +18,7 @@ mod listener;
 mod motion;
 mod multiplexer;
 mod names;
+mod outbox;
 mod ping;
 mod preface;
 mod race;
@@ -140,8 +141,8 @@ mod tests {
     use tower::ServiceExt as _;
 
     use super::*;
+    use crate::connection::PREFACE;
 
-    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     // The types of frames.
     const DATA: u8 = 0;
     const HEADERS: u8 = 1;

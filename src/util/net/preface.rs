@@ -8,10 +8,11 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 
-use crate::{connection::Connection, motion::Silence};
-
-/// The first bytes of every HTTP/2 client.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+use crate::{
+    connection::{Connection, PREFACE},
+    motion::Silence,
+    outbox::Outbox,
+};
 
 /// A connection for the HTTP/2 transport, which does not send again what has been sent for it.
 pub(crate) struct Http2Connection {
@@ -22,7 +23,8 @@ pub(crate) struct Http2Connection {
 }
 
 impl Http2Connection {
-    pub(crate) fn new(connection: Connection) -> Self {
+    pub(crate) fn new(mut connection: Connection) -> Self {
+        connection.outbox = Some(Outbox::default());
         Self { connection, sent_ahead: 0, silence: None }
     }
 
@@ -31,23 +33,12 @@ impl Http2Connection {
     pub(crate) async fn answered(mut connection: Connection) -> io::Result<Self> {
         connection.write_all(PREFACE).await?;
         connection.wait_for_server().await?;
-        Ok(Self { connection, sent_ahead: PREFACE.len(), silence: None })
+        Ok(Self { sent_ahead: PREFACE.len(), ..Self::new(connection) })
     }
 
     pub(crate) fn end_after(&mut self, silence: Silence) {
         self.connection.keep_send_queue_short();
         self.silence = Some(silence);
-    }
-
-    fn after_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        self.silence.iter_mut().for_each(|silence| silence.record_write(&written));
-        written
-    }
-
-    fn skip(&mut self, bytes: usize) -> Poll<io::Result<usize>> {
-        let skipped = bytes.min(self.sent_ahead);
-        self.sent_ahead -= skipped;
-        Poll::Ready(Ok(skipped))
     }
 }
 
@@ -70,17 +61,11 @@ impl AsyncRead for Http2Connection {
 
 impl AsyncWrite for Http2Connection {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match self.sent_ahead {
-            0 => {
-                let written = Pin::new(&mut self.connection).poll_write(context, bytes);
-                self.after_write(written)
-            }
-            _ => self.skip(bytes.len()),
-        }
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -88,13 +73,14 @@ impl AsyncWrite for Http2Connection {
         context: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match self.sent_ahead {
-            0 => {
-                let written = Pin::new(&mut self.connection).poll_write_vectored(context, buffers);
-                self.after_write(written)
-            }
-            _ => self.skip(buffers.iter().map(|buffer| buffer.len()).sum()),
+        if 0 < self.sent_ahead {
+            let skipped = self.sent_ahead.min(buffers.iter().map(|buffer| buffer.len()).sum());
+            self.sent_ahead -= skipped;
+            return Poll::Ready(Ok(skipped));
         }
+        let written = Pin::new(&mut self.connection).poll_write_vectored(context, buffers);
+        self.silence.iter_mut().for_each(|silence| silence.record_write(&written));
+        written
     }
 
     fn is_write_vectored(&self) -> bool {
