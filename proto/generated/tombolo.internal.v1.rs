@@ -227,6 +227,9 @@ pub struct VoteQuestion {
     /// If the group is not open, the answer waits a moment for that.
     #[prost(bool, tag = "3")]
     pub awaits_group: bool,
+    /// Asks a leader for a read index. This is the newest vote of the caller's replica, after its readers have arrived.
+    #[prost(message, optional, tag = "4")]
+    pub reader: ::core::option::Option<Vote>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VotesResponse {
@@ -241,6 +244,9 @@ pub struct VoteAnswer {
     /// replica cannot answer.
     #[prost(message, optional, tag = "2")]
     pub vote: ::core::option::Option<Vote>,
+    /// If it was asked for, and the replica leads with this vote. Release 0.6 never sends it.
+    #[prost(uint64, optional, tag = "3")]
+    pub read_index: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VoteRequest {

@@ -501,6 +501,9 @@ pub struct ScanRequest {
     /// each such common prefix is one result, with `is_prefix`.
     #[prost(bytes = "bytes", tag = "11")]
     pub delimiter: ::prost::bytes::Bytes,
+    /// Each response has the number of its results instead of them. Servers of release 0.6 ignore it.
+    #[prost(bool, tag = "12")]
+    pub count_only: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScanResponse {
@@ -514,6 +517,9 @@ pub struct ScanResponse {
     /// Only in a query with `allow_incomplete`: keys may be missing.
     #[prost(bool, optional, tag = "4")]
     pub incomplete: ::core::option::Option<bool>,
+    /// Only with `count_only`.
+    #[prost(uint64, optional, tag = "5")]
+    pub count: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QueryRequest {
@@ -550,6 +556,8 @@ pub struct QueryRequest {
     pub keys_only: bool,
     #[prost(bytes = "bytes", tag = "17")]
     pub session_token: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "18")]
+    pub count_only: bool,
     /// Bounds for the next field. A bound matches only values of its own type.
     #[prost(oneof = "query_request::Lower", tags = "4, 5")]
     pub lower: ::core::option::Option<query_request::Lower>,

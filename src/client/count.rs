@@ -4,7 +4,7 @@ use crate::admin::{Admin, call_any};
 use crate::error::Result;
 use crate::retry::Safety;
 use crate::scan::Scan;
-use futures::{StreamExt, TryStreamExt, future, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use tombolo_proto::v1::{self, namespace_service_client::NamespaceServiceClient};
 
 /// The server's limit for one call.
@@ -12,7 +12,7 @@ const NAMES_MAX: usize = 64;
 const CALLS_MAX: usize = 8;
 
 impl Scan {
-    /// Counts the keys that the scan returns. It transfers all of them, but not their values. For a
+    /// Counts the keys that the scan returns. A node reads them, but not their values. For a
     /// whole namespace, [`Admin::namespace_sizes`] is much cheaper.
     ///
     /// ```no_run
@@ -24,7 +24,7 @@ impl Scan {
     /// # Errors
     /// As any read.
     pub async fn count(self) -> Result<u64> {
-        self.keys_only().stream().try_fold(0, |count, _| future::ok(count + 1)).await
+        self.keys_only().sum_counts().await
     }
 }
 

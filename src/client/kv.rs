@@ -307,6 +307,7 @@ pub(crate) async fn short_scan(
 ) -> Result<Option<v1::ScanResponse>, Status> {
     let node = &route.node;
     if !(1..=SHORT_SCAN_KEYS_MAX).contains(&request.limit)
+        || request.count_only
         || CALL_BYTES_MAX < request.encoded_len()
         || node.is_unary.load(Ordering::Relaxed)
     {

@@ -78,6 +78,7 @@ impl OfIndex {
             consistency,
             reverse,
             keys_only,
+            count_only,
             session_token,
             ..
         } = scan.clone();
@@ -88,6 +89,7 @@ impl OfIndex {
             consistency,
             reverse,
             keys_only,
+            count_only,
             session_token,
             ..self.request.clone()
         }
@@ -206,6 +208,16 @@ impl Scan {
         self.stream().try_collect().await
     }
 
+    /// A server of release 0.6 returns the keys instead of their number.
+    pub(crate) async fn sum_counts(mut self) -> Result<u64> {
+        self.request.count_only = true;
+        let mut cursor = Box::new(Cursor::new(self)?);
+        while Box::pin(cursor.next()).await?.is_some() {
+            cursor.counted += 1;
+        }
+        Ok(cursor.counted)
+    }
+
     /// Returns the entries up to the [limit](Self::limit), or 100 without one, and a token for the rest.
     ///
     /// # Errors
@@ -238,6 +250,7 @@ struct Cursor {
     stream: Option<(Streaming<v1::ScanResponse>, Route)>,
     page: VecDeque<v1::KeyResult>,
     done: bool,
+    counted: u64,
     /// The key of a large value that is being read, and the token of its next elements.
     elements: Option<(Bytes, Bytes)>,
 }
@@ -268,6 +281,7 @@ impl Cursor {
             stream: None,
             page,
             done: false,
+            counted: 0,
             elements: None,
         })
     }
@@ -455,6 +469,8 @@ impl Cursor {
         if let Some(query) = self.query.as_ref().filter(|_| reply.incomplete()) {
             query.incomplete.store(true, Ordering::Relaxed);
         }
+        self.counted += reply.count();
+        self.remaining = self.remaining.map(|keys| keys.saturating_sub(reply.count()));
         self.done = reply.page_token.is_empty();
         self.request.page_token = reply.page_token;
         self.page.extend(reply.results);

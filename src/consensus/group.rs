@@ -582,6 +582,23 @@ impl Group {
         if self.is_damaged() { Err(ReadError::NotLeader { leader: None }) } else { Ok(barrier) }
     }
 
+    /// Like [`Self::read_barrier`], for the readers of the follower `node`, whose newest vote was `vote` after they had
+    /// arrived. Also lets the followers apply the barrier at once.
+    pub(crate) async fn read_barrier_for(&self, node: u64, vote: Vote) -> Option<ReadBarrier> {
+        let barrier = self.inner.reads.barrier_for(node, vote).await.ok()?;
+        self.announce(barrier.index);
+        (!self.is_damaged()).then_some(barrier)
+    }
+
+    /// On a follower: gets a barrier from the leader. Reading the store is linearizable when this replica has applied it.
+    /// Cancel safe, and without a timeout.
+    ///
+    /// # Errors
+    /// [`ReadError::NotLeader`] with a leader, if that one has answered without a barrier.
+    pub async fn read_index(&self) -> Result<ReadBarrier, ReadError> {
+        self.inner.reads.index().await
+    }
+
     /// Like [`Self::read_barrier`], but never relies on a lease.
     pub(crate) async fn confirmed_barrier(&self) -> Result<ReadBarrier, ReadError> {
         self.inner.reads.confirmed_barrier().await

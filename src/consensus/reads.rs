@@ -8,7 +8,9 @@
 //! a write that they must see.
 //!
 //! Followers serve linearizable reads as well, and may apply an entry earlier than the leader. So
-//! the barrier covers everything that the leader has told them to apply.
+//! the barrier covers everything that the leader has told them to apply. A follower's readers share
+//! rounds, too, in which it asks the leader for a barrier. The question has the follower's newest
+//! vote, and so counts as its answer: among three voters, the leader need not ask anyone.
 //!
 //! openraft has a similar function, which must not be used: our transport lets the late answer to a
 //! heartbeat count for the next one, so it could confirm a replaced leader.
@@ -17,7 +19,9 @@
 //!
 //! Invariants:
 //! * A round starts after all of its readers have arrived.
-//! * A barrier is already applied here, so that readers can use the store immediately.
+//! * A leader's barrier is already applied there, so that readers can use the store immediately.
+
+mod step;
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -35,6 +39,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tombolo_core::NodeId;
 
+pub(crate) use self::step::Steps;
 use crate::group::Replica;
 use crate::lease::Lease;
 use crate::network::client::{GroupNetwork, Transport};
@@ -45,10 +50,10 @@ const PATIENCE: Duration = Duration::from_millis(10);
 /// Pause before a peer that did not answer is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Confirms that this node was the leader at some moment after the request.
+/// Confirms that a node was the leader at some moment after the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadBarrier {
-    /// The last index covered by the barrier; it is applied on this node.
+    /// The last index covered by the barrier; it is applied on the leader.
     pub index: u64,
     pub term: u64,
 }
@@ -72,10 +77,27 @@ pub enum ReadError {
 
 type Answer = Result<ReadBarrier, ReadError>;
 
+/// The readers that share rounds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// Those of this leader.
+    Leader,
+    /// Those of its followers. Their rounds keep no step: two nodes' steps would wait for each other.
+    Remote,
+    /// Those of this follower.
+    Follower,
+}
+
 #[derive(Default)]
-struct State {
+struct Readers {
     waiting: Vec<oneshot::Sender<Answer>>,
     running: bool,
+}
+
+#[derive(Default)]
+struct State {
+    /// By [`Kind`].
+    readers: [Readers; 3],
     stopped: bool,
 }
 
@@ -119,7 +141,7 @@ impl Reads {
     pub(crate) fn stop(&self) {
         let mut state = self.state.lock();
         state.stopped = true;
-        state.waiting.clear();
+        state.readers.iter_mut().for_each(|readers| readers.waiting.clear());
     }
 
     /// Waits for a barrier. Cancel safe.
@@ -132,19 +154,53 @@ impl Reads {
 
     /// Waits for a barrier that does not rely on a lease. Cancel safe.
     pub(crate) async fn confirmed_barrier(self: &Arc<Self>) -> Answer {
+        if self.state.lock().stopped {
+            return Err(ReadError::Stopped);
+        }
+        // A follower's readers need no round to learn that.
+        self.leading()?;
         let _stage = tombolo_trace::enter(tombolo_trace::Stage::ReadIndex);
+        self.next_round(Kind::Leader).await
+    }
+
+    /// Waits for a barrier for the readers of `node`, whose newest vote was `vote` after they had arrived. Cancel safe.
+    pub(crate) async fn barrier_for(self: &Arc<Self>, node: u64, vote: Vote) -> Answer {
+        if let Some(barrier) = self.leased()? {
+            return Ok(barrier);
+        }
+        let Leading { id, members } = self.leading()?;
+        let announced = self.announced();
+        let is_confirmed = [vote, self.replica.newest_vote()].iter().all(|it| it.leader_id == id)
+            && has_majority(&members, |voter| [node, self.node].contains(voter))
+            && self.transport.peer(node).is_ok()
+            && !self.state.lock().stopped;
+        if is_confirmed
+            && let Ok(barrier) = timeout(self.limit, self.wait_until_applied(&id, announced)).await
+        {
+            return barrier;
+        }
+        self.next_round(Kind::Remote).await
+    }
+
+    /// Waits for a barrier of this follower's leader. Cancel safe.
+    pub(crate) async fn index(self: &Arc<Self>) -> Answer {
+        self.next_round(Kind::Follower).await
+    }
+
+    async fn next_round(self: &Arc<Self>, kind: Kind) -> Answer {
         let (answer, confirmed) = oneshot::channel();
         let start = {
             let mut state = self.state.lock();
             if state.stopped {
                 return Err(ReadError::Stopped);
             }
-            state.waiting.push(answer);
-            !std::mem::replace(&mut state.running, true)
+            let readers = &mut state.readers[kind as usize];
+            readers.waiting.push(answer);
+            !std::mem::replace(&mut readers.running, true)
         };
         if start {
             // In its own task, because the reader that starts the round may be cancelled.
-            self.replica.tasks.spawn("read barrier", self.clone().run_rounds());
+            self.replica.tasks.spawn("read barrier", self.clone().run_rounds(kind));
         }
         confirmed.await.unwrap_or(Err(ReadError::Stopped))
     }
@@ -160,20 +216,42 @@ impl Reads {
         Ok(self.covering(&id, self.announced())?.filter(|_| is_valid))
     }
 
-    async fn run_rounds(self: Arc<Self>) {
+    async fn run_rounds(self: Arc<Self>, kind: Kind) {
         loop {
-            let readers = {
-                let mut state = self.state.lock();
-                if state.waiting.is_empty() {
-                    state.running = false;
-                    return;
-                }
-                std::mem::take(&mut state.waiting)
+            let step = match kind {
+                Kind::Leader | Kind::Follower => Some(self.transport.read_steps.enter().await),
+                Kind::Remote => None,
             };
-            let answer = self.round().await;
-            for reader in readers {
+            let waiting = std::mem::take(&mut self.state.lock().readers[kind as usize].waiting);
+            let answer = match kind {
+                Kind::Leader | Kind::Remote => self.round().await,
+                Kind::Follower => self.ask_leader().await,
+            };
+            drop(step);
+            for reader in waiting {
                 let _ = reader.send(answer.clone());
             }
+            let readers = &mut self.state.lock().readers[kind as usize];
+            readers.running = !readers.waiting.is_empty();
+            if !readers.running {
+                return;
+            }
+        }
+    }
+
+    /// Awaits a slow leader until this replica has another one, because a new question would take as long.
+    async fn ask_leader(&self) -> Answer {
+        let mut metrics = self.replica.raft().server_metrics();
+        let leader = metrics.borrow_watched().current_leader;
+        let unknown = ReadError::NotLeader { leader: None };
+        let Some(node) = leader.filter(|node| *node != self.node) else { return Err(unknown) };
+        let vote = self.replica.newest_vote();
+        tokio::select! {
+            biased;
+            answer = self.transport.read_index(node, self.replica.group(), vote) => {
+                answer.map_err(|_| unknown)?.ok_or(ReadError::NotLeader { leader: Some(NodeId(node)) })
+            }
+            _ = metrics.wait_until(|metrics| metrics.current_leader != leader) => Err(unknown),
         }
     }
 

@@ -55,6 +55,8 @@ pub const OLDEST: u32 = FIFTH;
 pub const READERS: u32 = SIXTH;
 /// A region publishes its progress with version 0 of a policy. Nodes of level 5 would not keep such an entry up to date.
 pub const PROGRESS_WITHOUT_POLICY: u32 = SIXTH;
+/// A large record is also stored without its values. Nodes of level 5 would not keep that copy up to date.
+pub const OUTLINES: u32 = SIXTH;
 
 // These need it in all regions:
 

@@ -12,8 +12,10 @@ use axum::{
 };
 use bytes::Bytes;
 use prost::Message as _;
-use prost_reflect::{DynamicMessage, FieldDescriptor, Value};
-use tombolo_json::{Json, base64};
+use prost_reflect::{
+    DynamicMessage, FieldDescriptor, MessageDescriptor, ReflectMessage as _, Value,
+};
+use tombolo_json::{Json, base64, bytes_in};
 use tombolo_memory::{COPIES, Pool, Reply};
 use tombolo_proto::v1::{self as pb, value::Kind};
 use tonic::Status;
@@ -77,8 +79,12 @@ pub(crate) fn with_type(kind: &'static str, body: impl Into<Body>) -> Response {
 }
 
 /// Appends a message and a line break.
-pub(crate) fn write_line(out: &mut Vec<u8>, message: &DynamicMessage) -> Result<(), Status> {
-    match serde_json::to_writer(Capped(out), &Json(message)) {
+pub(crate) fn write_line(
+    out: &mut Vec<u8>,
+    descriptor: &MessageDescriptor,
+    message: &[u8],
+) -> Result<(), Status> {
+    match serde_json::to_writer(Capped(out), &Json::new(descriptor, message)) {
         Ok(()) => {
             out.push(b'\n');
             Ok(())
@@ -145,26 +151,41 @@ pub(crate) async fn respond(
     })
 }
 
-/// Joins the messages of a scan to one.
+/// The fields of a `ScanResponse` that do not merge by themselves. An empty token is encoded, too.
+#[derive(prost::Message)]
+struct PageEnd {
+    #[prost(bytes = "bytes", required, tag = "2")]
+    page_token: Bytes,
+    #[prost(uint64, optional, tag = "5")]
+    count: Option<u64>,
+}
+
+/// Joins the messages of a scan to one. In protobuf, that is their concatenation, in which the last value of a field counts.
 async fn page(replies: &mut Replies) -> Result<Bytes, Status> {
-    let (mut page, mut bytes) = (pb::ScanResponse::default(), 0);
+    let mut parts = Vec::new();
+    let mut bytes = 0;
+    let mut end = PageEnd::default();
     while bytes < PAGE_BYTES_MAX
         && let Some(encoded) = replies.next().await?
     {
+        let PageEnd { page_token, count } = PageEnd::decode(encoded.clone())
+            .map_err(|error| Status::internal(error.to_string()))?;
+        end = PageEnd { page_token, count: count.map(|it| it + end.count.unwrap_or_default()) };
         bytes += encoded.len();
-        // The tokens of the last message count, also if they are empty.
-        page.page_token.clear();
-        page.merge(encoded).map_err(|error| Status::internal(error.to_string()))?;
+        parts.push(encoded);
     }
-    Ok(page.encode_to_vec().into())
+    parts.push(end.encode_to_vec().into());
+    Ok(parts.concat().into())
 }
 
 fn convert(route: &Route, format: Format, encoded: Bytes) -> Result<Response, Status> {
     let length = encoded.len();
-    let message = decode(route.rpc.output(), encoded)?;
+    let descriptor = route.rpc.output();
+    // Only these replies decide more than their tokens.
+    let is_read = route.shape == Shape::Get || route.rpc.name() == "Delete";
+    let message = decode(descriptor.clone(), if is_read { encoded.clone() } else { Bytes::new() })?;
     let token = |field: &Option<FieldDescriptor>| {
-        let value = message.get_field(field.as_ref()?);
-        value.as_bytes().filter(|bytes| !bytes.is_empty()).map(|bytes| base64(bytes))
+        bytes_in(&encoded, field.as_ref()?.number()).filter(|bytes| !bytes.is_empty()).map(base64)
     };
     let (context, session) = (token(&route.reply.context), token(&route.reply.session_token));
     let about_key = |refusal: Refusal, text: String| {
@@ -195,7 +216,7 @@ fn convert(route: &Route, format: Format, encoded: Bytes) -> Result<Response, St
         },
         _ => {
             let mut json = Vec::with_capacity(JSON_BYTES_MAX.min(length + length / 2 + 384));
-            write_line(&mut json, &message)?;
+            write_line(&mut json, &descriptor, &encoded)?;
             with_type(JSON, json)
         }
     };
@@ -232,7 +253,7 @@ fn raw_value(reply: &DynamicMessage, version: &Value) -> Result<Bytes, Status> {
         Some((_, Kind::Flag(is_on))) => Ok(is_on.to_string().into()),
         Some((value, Kind::Set(_) | Kind::Map(_))) => {
             let mut json = Vec::new();
-            write_line(&mut json, value).map(|()| json.into())
+            write_line(&mut json, &value.descriptor(), &value.encode_to_vec()).map(|()| json.into())
         }
         None => Err(invalid("`raw` cannot be combined with parameters that omit the value")),
     }
@@ -244,12 +265,12 @@ mod tests {
 
     #[test]
     fn json_ends_at_its_limit() {
-        let value = tombolo_json::descriptors().get_message_by_name("tombolo.v1.Value").unwrap();
-        let mut value = DynamicMessage::new(value);
-        value.set_field_by_name("data", Value::Bytes(vec![0; 1000].into()));
+        let kind = tombolo_json::descriptors().get_message_by_name("tombolo.v1.Value").unwrap();
+        let data = Some(Kind::Data(vec![0; 1000].into()));
+        let value = pb::Value { kind: data, ..Default::default() }.encode_to_vec();
         let mut json = vec![0; JSON_BYTES_MAX - 10_000];
-        write_line(&mut json, &value).unwrap();
-        let refusal = write_line(&mut json, &value).unwrap_err();
+        write_line(&mut json, &kind, &value).unwrap();
+        let refusal = write_line(&mut json, &kind, &value).unwrap_err();
         assert!(error::to_line(&refusal, None).contains("REPLY_TOO_LARGE"));
         assert!(json.len() <= JSON_BYTES_MAX);
     }

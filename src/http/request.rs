@@ -35,6 +35,7 @@ const TOKENS: HeaderName = HeaderName::from_static("tombolo-tokens");
 
 /// The keys in a page of a scan, unless the request has a limit.
 const PAGE_KEYS_DEFAULT: u64 = 100;
+const COUNTED_KEYS_DEFAULT: u64 = 1_000_000;
 /// The base64 of 64 MiB for `ImportShard`, and room for the rest. Larger records need gRPC.
 const IMPORT_BYTES_MAX: usize = 96 << 20;
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
@@ -184,7 +185,9 @@ impl Input {
         }
         let is_page = self.route.shape == Shape::Scan && self.format == Format::Json;
         if is_page && !message.has_field_by_name("limit") {
-            message.set_field_by_name("limit", Value::U64(PAGE_KEYS_DEFAULT));
+            let is_count = message.has_field_by_name("count_only");
+            let limit = if is_count { COUNTED_KEYS_DEFAULT } else { PAGE_KEYS_DEFAULT };
+            message.set_field_by_name("limit", Value::U64(limit));
         }
         Ok(call::frame(&message))
     }

@@ -10,14 +10,13 @@ use axum::{
     http::{HeaderName, HeaderValue, header::CACHE_CONTROL},
     response::Response,
 };
-use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
-use prost_reflect::Value;
+use tombolo_json::bytes_in;
 use tombolo_memory::{COPIES, Pool, Reply};
 use tonic::Status;
 
 use crate::{
-    call::{Replies, decode, offload},
+    call::{Replies, offload},
     error::{self, WriteAttempt},
     events,
     reply::{EVENTS, Format, LINES, with_type, write_line},
@@ -40,7 +39,7 @@ pub(crate) fn respond(
             Ok(None) => return marks_end.then(|| (end_mark(format), None)),
             Ok(Some(message)) => {
                 let _memory = pool.charge(COPIES * message.len());
-                offload(message.len(), move || encode(route, format, message)).await
+                offload(message.len(), move || encode(route, format, &message)).await
             }
             Err(status) => Err(status),
         };
@@ -93,17 +92,20 @@ fn with_comments(chunks: impl Stream<Item = Vec<u8>>) -> impl Stream<Item = Vec<
     })
 }
 
-fn encode(route: &Route, format: Format, message: Bytes) -> Result<Vec<u8>, Status> {
-    let (message, mut chunk) = (decode(route.rpc.output(), message)?, Vec::new());
+fn encode(route: &Route, format: Format, message: &[u8]) -> Result<Vec<u8>, Status> {
+    let descriptor = route.rpc.output();
+    let mut chunk = Vec::with_capacity(message.len());
     if format != Format::Events {
-        return write_line(&mut chunk, &message).map(|()| chunk);
+        return write_line(&mut chunk, &descriptor, message).map(|()| chunk);
     }
-    let token = message.get_field_by_name("resume_token").filter(|_| route.shape == Shape::Watch);
-    if let Some(token) = token.as_deref().and_then(Value::as_bytes) {
+    let field =
+        descriptor.get_field_by_name("resume_token").filter(|_| route.shape == Shape::Watch);
+    if let Some(field) = field {
+        let token = bytes_in(message, field.number()).unwrap_or_default();
         chunk.extend(events::id_line(token).bytes());
     }
     chunk.extend(b"data: ");
-    write_line(&mut chunk, &message)?;
+    write_line(&mut chunk, &descriptor, message)?;
     chunk.push(b'\n');
     Ok(chunk)
 }

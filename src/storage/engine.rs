@@ -61,7 +61,7 @@ const OPTIONS_WITHOUT_SETTER: &str = concat!(
     "sst_partitioner_factory={id=SstPartitionerFixedPrefixFactory;length=3};",
     // Checksums of blocks cannot reveal a bit that flips before its file is written.
     "memtable_protection_bytes_per_key=2;paranoid_file_checks=true;",
-    // That check reads each new file through the block cache, where its blocks would outlive it.
+    // The cached blocks of a file must not outlive it.
     "uncache_aggressiveness=300;",
     // Flushes and compactions can pause only between two reads or writes (`pace`).
     "writable_file_max_buffer_size=65536;compaction_readahead_size=131072",

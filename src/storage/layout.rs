@@ -85,11 +85,13 @@ pub(crate) enum Kind {
     Verdict = 18,
     /// Entries of secondary indexes.
     Index = 19,
+    /// Large records without their values ([`crate::read::outlines`]).
+    Outline = 20,
 }
 
 impl Kind {
     /// The kinds that have the data of namespaces. Their keys begin with the namespace.
-    pub(crate) const DATA: [Self; 14] = [
+    pub(crate) const DATA: [Self; 15] = [
         Self::Record,
         Self::Change,
         Self::Ledger,
@@ -104,6 +106,7 @@ impl Kind {
         Self::Annex,
         Self::Part,
         Self::Index,
+        Self::Outline,
     ];
 
     /// A namespace has no other kinds without one of these, or without metadata.
@@ -275,6 +278,10 @@ impl Keys {
         self.in_namespace(Kind::Record, namespace, key)
     }
 
+    pub(crate) fn outline(&mut self, namespace: NamespaceId, key: &[u8]) -> &[u8] {
+        self.in_namespace(Kind::Outline, namespace, key)
+    }
+
     pub(crate) fn tombstone(&mut self, namespace: NamespaceId, key: &[u8]) -> &[u8] {
         self.in_namespace(Kind::Tombstone, namespace, key)
     }
@@ -363,7 +370,10 @@ impl Keys {
     }
 
     /// The ranges of a namespace's data, without values for review and metadata.
-    pub(crate) fn data_ranges(&mut self, namespace: NamespaceId) -> [Range<Vec<u8>>; 14] {
+    pub(crate) fn data_ranges(
+        &mut self,
+        namespace: NamespaceId,
+    ) -> [Range<Vec<u8>>; Kind::DATA.len()] {
         Kind::DATA.map(|kind| self.range(kind, namespace, b"", None))
     }
 

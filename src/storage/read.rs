@@ -4,6 +4,7 @@
 //! tombstones returns an empty page and the key at which to continue.
 
 mod index;
+pub(crate) mod outlines;
 
 use std::{cell::RefCell, collections::BTreeMap, ops::Range};
 
@@ -286,15 +287,20 @@ pub struct PinnedRecords<'a> {
 }
 
 impl PinnedRecords<'_> {
-    /// Counts a page if it continues the records that were read so far.
-    fn audit(&self, range: &ScanRange, page: &ScanPage) -> Result<(), StorageError> {
+    /// Counts a page if it continues the records that were read so far. `digests` are those of its records.
+    fn audit(
+        &self,
+        range: &ScanRange,
+        page: &ScanPage,
+        digests: impl Iterator<Item = u64>,
+    ) -> Result<(), StorageError> {
         let mut unread = self.unread.borrow_mut();
         let continues = |(next, _): &&mut (Bytes, u64)| {
             range.start <= *next && range.end.is_none() && !range.reverse
         };
         let Some((next, sum)) = unread.as_mut().filter(continues) else { return Ok(()) };
-        for (key, record) in page.records.iter().filter(|(key, _)| *next <= key) {
-            *sum ^= merkle::digest(key, record);
+        for (_, digest) in page.records.iter().zip(digests).filter(|((key, _), _)| *next <= key) {
+            *sum ^= digest;
         }
         if let Some(after) = &page.next {
             *next = after.max(next).clone();
@@ -326,7 +332,7 @@ impl PinnedRecords<'_> {
     ) -> Result<ScanPage, StorageError> {
         let records = &self.records;
         if let Some(order) = &self.order {
-            return records.scan_index(order, range, max_keys, max_bytes);
+            return records.scan_index(order, range, max_keys, max_bytes, false);
         }
         let shares_in = |Range { start, end }| {
             let range = ScanRange { start, end: Some(end), reverse: false };
@@ -336,11 +342,31 @@ impl PinnedRecords<'_> {
             records.record(&mut Keys::new(records.shard.id), key).map(|it| it.is_some())
         };
         let mut page = records.scan(range, max_keys, max_bytes)?;
-        self.audit(range, &page)?;
+        let digests = page.records.iter().map(|(key, record)| merkle::digest(key, record));
+        self.audit(range, &page, digests)?;
         for (key, record) in &mut page.records {
             hide_duplicates(key, record, shares_in, has_record)?;
         }
         Ok(page)
+    }
+
+    /// Like [`scan`](Self::scan), for an untyped namespace, with empty values. In the order of an index, a record keeps its
+    /// values unless its entry alone shows that it matches.
+    ///
+    /// # Errors
+    /// If a record cannot be read.
+    pub fn scan_keys(
+        &self,
+        range: &ScanRange,
+        max_keys: usize,
+        max_bytes: usize,
+    ) -> Result<ScanPage, StorageError> {
+        if let Some(order) = &self.order {
+            return self.records.scan_index(order, range, max_keys, max_bytes, true);
+        }
+        let is_audited = self.unread.borrow().is_some();
+        let (page, digests) = self.records.scan_keys(range, max_keys, max_bytes, is_audited)?;
+        self.audit(range, &page, digests.into_iter()).map(|()| page)
     }
 
     /// The record of a key, which may be a tombstone.
@@ -391,7 +417,8 @@ impl ShardStore {
         self.record_snapshot(namespace)?.record(&mut keys, key)
     }
 
-    /// Reads the records of several keys at one moment, one by one in the order of `keys`.
+    /// Reads the records of several keys at one moment, one by one in the order of `keys`. With `may_omit_values`, large
+    /// values are empty.
     ///
     /// # Errors
     /// If one cannot be read.
@@ -399,10 +426,14 @@ impl ShardStore {
         &self,
         namespace: NamespaceId,
         keys: &[Bytes],
+        may_omit_values: bool,
     ) -> Result<impl Iterator<Item = Result<Option<Record>, StorageError>>, StorageError> {
         let records = self.record_snapshot(namespace)?;
         let mut buffer = Keys::new(self.inner.id);
-        Ok(keys.iter().map(move |key| records.record(&mut buffer, key)))
+        Ok(keys.iter().map(move |key| {
+            let outline = if may_omit_values { records.outline(key)? } else { None };
+            outline.map_or_else(|| records.record(&mut buffer, key), |it| Ok(Some(it)))
+        }))
     }
 
     /// Takes a snapshot of a namespace's records.

@@ -442,6 +442,12 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
                 let id = u64::from_be_bytes(rest[4..12].try_into().unwrap());
                 entries.insert((namespace(), id, Bytes::copy_from_slice(&rest[12..])));
             }
+            kind if kind == Kind::Outline as u8 => {
+                let key = Bytes::copy_from_slice(layout::user_key(key).unwrap());
+                let record = &state.records[&(namespace(), key.clone())];
+                let digest = merkle::digest(&key, record);
+                assert_eq!(value, crate::read::outlines::encode_outline(digest, record));
+            }
             kind if kind == Kind::Tree as u8 || kind == Kind::Hash as u8 => {}
             kind => panic!("unknown kind {kind}"),
         }
@@ -910,7 +916,7 @@ pub(crate) fn assert_caches_match(shard: &ShardStore, state: &MemoryState) {
         let one_by_one: Vec<_> =
             keys.iter().map(|it| shard.record(namespace, it).unwrap()).collect();
         assert_eq!(
-            Vec::from_iter(shard.records(namespace, &keys).unwrap().map(Result::unwrap)),
+            Vec::from_iter(shard.records(namespace, &keys, false).unwrap().map(Result::unwrap)),
             one_by_one
         );
         let stored: Vec<_> =

@@ -9,13 +9,17 @@ use std::{
 };
 
 use futures::future::try_join_all;
+use prost::Message as _;
 use tokio::{
     io::{self, AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
     task::JoinSet,
 };
 use tombolo_core::ShardId;
-use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient};
+use tombolo_proto::{
+    internal::v1::VotesRequest,
+    v1::{self as pb, kv_service_client::KvServiceClient},
+};
 use tombolo_testing::{
     Cluster, TIMEOUT, TestNode, channel, delete_all, free_address, is_virtual, metric, no_cleanup,
     put_all, put_request, wait_until, wait_until_paused,
@@ -60,7 +64,8 @@ impl Calls {
                 bytes = length.to_be_bytes().to_vec();
                 bytes.resize(9 + (length >> 8) as usize, 0);
                 from_caller.read_exact(&mut bytes[4..]).await?;
-                let asks = bytes.windows(10).any(|it| it == b"read index");
+                let votes = VotesRequest::decode(bytes.get(14..).unwrap_or_default());
+                let asks = votes.is_ok_and(|it| it.questions.iter().any(|it| it.reader.is_some()));
                 self.read_indexes.fetch_add(asks.into(), Ordering::Relaxed);
             }
         };

@@ -304,6 +304,7 @@ impl State {
         let page = |chunk: &[Bytes], last: bool| v1::ScanResponse {
             results: chunk.iter().map(result).collect(),
             incomplete: None,
+            count: None,
             page_token: if last { Bytes::new() } else { chunk[chunk.len() - 1].clone() },
             session_token: request.session_token.clone(),
         };

@@ -1,9 +1,8 @@
 //! Messages of the protocol as JSON output.
 
-use prost_reflect::DynamicMessage;
 use serde::{Serialize, Serializer, ser::Error as _};
 use tombolo_client::proto as v1;
-use tombolo_json::{Style, Styled};
+use tombolo_json::{Json, Style};
 
 /// A message that commands print.
 pub(crate) trait Printed: prost::Message {
@@ -56,7 +55,6 @@ impl Serialize for MessageJson {
         let descriptor = tombolo_json::descriptors().get_message_by_name(name);
         let descriptor =
             descriptor.ok_or_else(|| S::Error::custom(format!("no message {name}")))?;
-        let message = DynamicMessage::decode(descriptor, &encoded[..]).map_err(S::Error::custom)?;
-        Styled { message: &message, style, fields }.serialize(out)
+        Json { descriptor: &descriptor, message: encoded, style, fields }.serialize(out)
     }
 }

@@ -48,6 +48,7 @@ use crate::network::identity::{Identities, was_removed};
 use crate::network::snapshot::{CHUNK_TIMEOUT, TRANSFERS_MAX};
 use crate::network::votes::{VoteProtocol, VoteStream};
 use crate::raft_core::Cores;
+use crate::reads::{ReadBarrier, Steps};
 use crate::snapshot::SnapshotData;
 use crate::state_machine::ShardSnapshot;
 use crate::types::{
@@ -101,6 +102,7 @@ pub(crate) struct Transport {
     pub(crate) appends_sent: AppendsSent,
     pub(crate) tasks: Tasks,
     pub(crate) disks: RwLock<Disks>,
+    pub(crate) read_steps: Steps,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
 }
 
@@ -128,6 +130,7 @@ impl Transport {
             appends_sent: AppendsSent::default(),
             tasks,
             disks: RwLock::default(),
+            read_steps: Steps::default(),
             peers: RwLock::default(),
         }
     }
@@ -227,17 +230,34 @@ impl Transport {
 
     /// Returns the newest vote that a peer's replica of a group has seen, after this call began.
     pub(crate) async fn newest_vote(&self, node: u64, group: u64) -> RpcResult<Vote> {
-        self.ask_vote(node, pb::VoteQuestion { group, ..Default::default() }).await
+        Ok(self.ask_vote(node, pb::VoteQuestion { group, ..Default::default() }).await?.0)
+    }
+
+    /// Asks a leader for a read index, and tells it this replica's newest vote.
+    pub(crate) async fn read_index(
+        &self,
+        node: u64,
+        group: u64,
+        own: Vote,
+    ) -> RpcResult<Option<ReadBarrier>> {
+        let reader = Some(vote_to_wire(&own));
+        let question = pb::VoteQuestion { group, reader, ..Default::default() };
+        let (vote, index) = self.ask_vote(node, question).await?;
+        Ok(index.map(|index| ReadBarrier { index, term: vote.leader_id.term }))
     }
 
     /// Succeeds if a node has opened a group, or does so within a moment.
     pub(crate) async fn await_group(&self, node: u64, group: u64) -> RpcResult<()> {
-        self.ask_vote(node, pb::VoteQuestion { number: 0, group, awaits_group: true })
+        self.ask_vote(node, pb::VoteQuestion { group, awaits_group: true, ..Default::default() })
             .await
             .map(drop)
     }
 
-    async fn ask_vote(&self, node: u64, question: pb::VoteQuestion) -> RpcResult<Vote> {
+    async fn ask_vote(
+        &self,
+        node: u64,
+        question: pb::VoteQuestion,
+    ) -> RpcResult<(Vote, Option<u64>)> {
         let peer = self.peer(node)?;
         self.ensure_contact(node, &peer).await?;
         let vote = peer.votes.send(question).await;

@@ -321,7 +321,7 @@ impl RaftService for Server {
         let is_reachable = move || faults.check(from).is_ok();
         let faults = self.faults.clone();
         let delay = move |answer| faults.wait_to_confirm().map(|()| answer);
-        let answers = votes::respond(first, requests, groups, is_reachable).then(delay);
+        let answers = votes::respond(from, first, requests, groups, is_reachable).then(delay);
         Ok(Response::new(answers.take_until(self.stop.clone().cancelled_owned()).boxed()))
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Leaders ask for them to confirm that they still lead ([`crate::reads`]). The answer comes from
 //! memory, without the Raft core, and questions that are ready at the same time share a message.
+//! Followers ask for read indexes in the same messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use crate::types::{Vote, vote_from_wire, vote_to_wire};
 
 const MESSAGE_BYTES: usize = 64 << 10;
 /// The approximate size of a question, and of an answer.
-const VOTE_BYTES: usize = 24;
+const VOTE_BYTES: usize = 32;
 const LIMITS: ServeLimits = ServeLimits { calls: 1 << 16, frame_bytes: MESSAGE_BYTES };
 /// How long a question waits for its group to open, if it asks for that.
 const OPEN_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -37,7 +38,7 @@ pub(crate) struct VoteProtocol {
 
 impl Protocol for VoteProtocol {
     type Call = pb::VoteQuestion;
-    type Reply = Vote;
+    type Reply = (Vote, Option<u64>);
     type CallFrame = pb::VotesRequest;
     type ReplyFrame = pb::VotesResponse;
 
@@ -59,9 +60,9 @@ impl Protocol for VoteProtocol {
         }
     }
 
-    fn decode(&self, response: pb::VotesResponse) -> Vec<(u64, Result<Vote, Status>)> {
-        let result = |pb::VoteAnswer { number, vote }| {
-            let vote = vote.map(vote_from_wire);
+    fn decode(&self, response: pb::VotesResponse) -> Vec<(u64, Result<Self::Reply, Status>)> {
+        let result = |pb::VoteAnswer { number, vote, read_index }| {
+            let vote = vote.map(|vote| (vote_from_wire(vote), read_index));
             (number, vote.ok_or_else(|| Status::unavailable("the peer cannot answer")))
         };
         response.answers.into_iter().map(result).collect()
@@ -72,23 +73,33 @@ impl Protocol for VoteProtocol {
     }
 }
 
-/// Responds to a stream of questions, while the caller `is_reachable`.
+/// Responds to a stream of questions of the node `from`, while it `is_reachable`.
 pub(crate) fn respond(
+    from: u64,
     first: pb::VotesRequest,
     requests: Streaming<pb::VotesRequest>,
     groups: OpenGroups,
     is_reachable: impl Fn() -> bool + Send + 'static,
 ) -> impl Stream<Item = Result<pb::VotesResponse, Status>> + Send {
     let start = move |request: pb::VotesRequest| {
-        let answer = |pb::VoteQuestion { number, group, awaits_group }| {
+        let answer = |pb::VoteQuestion { number, group, awaits_group, reader }| {
             let (groups, is_reachable) = (groups.clone(), is_reachable());
             let answer = async move {
                 if awaits_group {
                     let _ = tokio::time::timeout(OPEN_WAIT_MAX, groups.opened(group)).await;
                 }
                 let group = groups.with_number(group).filter(|_| is_reachable);
-                let vote = group.map(|group| vote_to_wire(&group.replica().newest_vote()));
-                pb::VoteAnswer { number, vote }
+                let Some(group) = group else {
+                    return pb::VoteAnswer { number, ..Default::default() };
+                };
+                let barrier = match reader {
+                    Some(vote) => group.read_barrier_for(from, vote_from_wire(vote)).await,
+                    None => None,
+                };
+                let vote = group.replica().newest_vote();
+                let barrier = barrier.filter(|barrier| barrier.term == vote.leader_id.term);
+                let read_index = barrier.map(|barrier| barrier.index);
+                pb::VoteAnswer { number, vote: Some(vote_to_wire(&vote)), read_index }
             };
             answer.boxed()
         };

@@ -54,8 +54,6 @@ pub struct NodeChannels {
     channels: Channels,
     questions: Channels,
     pub streams: QuestionStreams,
-    /// On the first channels.
-    pub(crate) read_indexes: QuestionStreams,
     writes: WriteStreams,
     security: ChannelSecurity,
 }
@@ -63,8 +61,8 @@ pub struct NodeChannels {
 impl NodeChannels {
     pub fn new(security: ChannelSecurity) -> Self {
         let [channels, questions] = [ChannelConfig::default(); 2].map(Channels::new);
-        let (streams, read_indexes, writes) = Default::default();
-        Self { channels, questions, streams, read_indexes, writes, security }
+        let (streams, writes) = Default::default();
+        Self { channels, questions, streams, writes, security }
     }
 
     /// The channel to `address`.

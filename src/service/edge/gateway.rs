@@ -9,25 +9,21 @@
 mod levels;
 mod namespaces;
 mod read_index;
-mod read_index_batch;
 mod residency;
 mod sessions;
 mod witnesses;
 
 use std::{sync::Arc, time::Duration};
 
-use futures::FutureExt as _;
 use tokio::time::Instant;
 use tombolo_control::{CatalogWriter, Control, Placement};
-use tombolo_core::{NamespaceId, NodeId, ShardId, VersionVector, token::TokenKey};
+use tombolo_core::{NamespaceId, ShardId, VersionVector, token::TokenKey};
 use tombolo_memory::{Pool, Pools};
-use tombolo_proto::internal::v1 as internal;
 use tombolo_sabotage::Bug;
 use tombolo_shard::{Consistency, Revision, Shard, ShardError, Shards, catalog::Topology};
 use tombolo_trace::{Entered, Stage};
 use tonic::{Extensions, Request, Status, codegen::http::HeaderName, metadata::MetadataMap};
 
-use self::read_index_batch::ReadIndexBatches;
 pub use self::{
     read_index::ReadIndex,
     residency::{RequireHeld, halfway_to},
@@ -41,7 +37,7 @@ use crate::{
     forward::{BY_NODE, NO_FORWARD, NodeChannels},
     key_samples::KeySamples,
     reason::Reason,
-    routing::{Routing, leader_is_late},
+    routing::Routing,
     status::{explain, namespace_name},
     trace::pass_on,
 };
@@ -53,10 +49,9 @@ pub struct Gateway {
     /// Authenticates contexts and tokens, which clients store.
     token_key: TokenKey,
     key_samples: KeySamples,
-    read_indexes: ReadIndexBatches<Result<internal::ReadIndexResponse, Status>>,
 }
 
-tombolo_tasks::thread_safe!(Gateway { routing, limits, token_key, key_samples, read_indexes });
+tombolo_tasks::thread_safe!(Gateway { routing, limits, token_key, key_samples });
 
 /// The caller and deadline of a request, and the rules for forwarding it.
 #[derive(Clone, Debug)]
@@ -130,7 +125,6 @@ impl Gateway {
             limits,
             token_key,
             key_samples: KeySamples::default(),
-            read_indexes: ReadIndexBatches::new(),
         })
     }
 
@@ -340,37 +334,6 @@ impl Gateway {
                 }
             }
         }
-    }
-
-    /// Asks the leader for a read index, once.
-    pub async fn read_index_from(
-        &self,
-        leader: NodeId,
-        shard: &Shard,
-        metadata: MetadataMap,
-        deadline: Instant,
-    ) -> Result<Revision, Status> {
-        let topology = self.topology();
-        let node = topology
-            .node(leader)
-            .ok_or_else(|| Reason::NodeNotFound.status(format!("node {leader} is unknown"), &[]))?;
-        let _stage = tombolo_trace::enter(Stage::ReadIndex);
-        let is_plain = metadata.is_empty();
-        let call = self.read_index_call(node, shard.id(), metadata)?;
-        let call = match is_plain {
-            true => self.read_indexes.join((shard.id(), leader), call).left_future(),
-            false => call.right_future(),
-        };
-        // Cancellation safe: the call only reads. A slow leader is awaited, because the next attempt
-        // would take as long.
-        let response = tokio::select! {
-            biased;
-            response = call => response?,
-            _ = tokio::time::timeout_at(deadline, shard.wait_silent(leader)) => {
-                return Err(leader_is_late());
-            }
-        };
-        Ok(Revision { shard: shard.id(), term: response.term, index: response.index })
     }
 
     async fn wait_applied(

@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, sync::atomic::Ordering};
 
 use bytes::Bytes;
 use tombolo_core::{
-    Content, HybridTime, NamespaceId, Record, element, merkle, recent::Recent, record::Sibling,
+    Content, HybridTime, NamespaceId, Record, element, level, merkle, recent::Recent,
+    record::Sibling,
 };
 use tombolo_sabotage::Bug;
 
@@ -12,6 +13,7 @@ use super::{ChangedRecord, Run, tally::live_bytes};
 use crate::{
     Position, StorageError, changes, in_memory,
     layout::{ExpiringValue, Meta, TreeKey},
+    read::outlines::{OUTLINED_BYTES_MIN, encode_outline},
     shard::{encode_applied, encode_membership, encode_meta},
     sizes::{Sums, data_bytes},
     tree::{LeafChanges, PendingLeaves, encode_block, encode_changes},
@@ -312,6 +314,16 @@ impl Run<'_> {
                         self.batch.put(self.keys.record(namespace, key), record.to_bytes());
                     }
                     _ if before.is_live => self.batch.delete(self.keys.record(namespace, key)),
+                    _ => {}
+                }
+                match record.as_ref().filter(|_| level::OUTLINES <= self.level) {
+                    Some(record) if OUTLINED_BYTES_MIN <= after.bytes => {
+                        let outline = encode_outline(after.digest, record);
+                        self.batch.put(self.keys.outline(namespace, key), outline);
+                    }
+                    _ if OUTLINED_BYTES_MIN <= before.bytes => {
+                        self.batch.delete(self.keys.outline(namespace, key));
+                    }
                     _ => {}
                 }
                 let change = before.digest ^ after.digest;

@@ -147,6 +147,7 @@ impl ShardStore {
         let mut batch = Batch::default();
         for (key, _) in &own {
             batch.delete(keys.record(namespace, key));
+            batch.delete(keys.outline(namespace, key));
             batch.delete(keys.hash(namespace, key));
         }
         for (key, record) in right {
@@ -170,6 +171,8 @@ impl ShardStore {
         let mut trees = shard.view.read().trees.clone();
         // First, because each deleted range is compared with all pairs of the batch.
         batch.delete_range(keys.kind_range(Kind::Tree));
+        // Any of them may be that of a lost record.
+        batch.delete_range(keys.kind_range(Kind::Outline));
         let mut lost = BTreeMap::<NamespaceId, BTreeSet<u16>>::new();
         for &(namespace, leaf) in diagnosis.leaves.union(&diagnosis.unindexed) {
             let indexed = self.indexed(namespace, leaf)?;

@@ -146,9 +146,13 @@ impl RecordSnapshot<'_> {
         range: &ScanRange,
         max_keys: usize,
         max_bytes: usize,
+        omits_values: bool,
     ) -> Result<ScanPage, StorageError> {
-        let (page, markers) =
-            markers::count(|| self.read_hits(order, range, max_keys.max(1), max_bytes));
+        // A key has several entries in an array, and a repair may have changed it.
+        let omits_values = omits_values && order.places.is_none() && self.basis.is_none();
+        let (page, markers) = markers::count(|| {
+            self.read_hits(order, range, max_keys.max(1), max_bytes, omits_values)
+        });
         let page = page?;
         self.shard.note_skipped_markers(markers, || {
             let (start, end) = range.read_until(page.next.as_deref());
@@ -163,8 +167,12 @@ impl RecordSnapshot<'_> {
         range: &ScanRange,
         max_keys: usize,
         max_bytes: usize,
+        omits_values: bool,
     ) -> Result<ScanPage, StorageError> {
         self.shard.check_not_lost(self.namespace, None)?;
+        let has_outlines = omits_values && self.has_outlines();
+        // Among siblings, the entry may be that of an expired one.
+        let is_single = |record: &Record| record.siblings().len() == 1;
         let (mut page, mut pairs) = (ScanPage::default(), self.iterate_entries(order.id, range));
         let (mut hits, mut skipped, mut bytes, mut last) = (0, 0, 0, Bytes::new());
         let mut places = order.places.as_ref().map(RefCell::borrow_mut);
@@ -178,7 +186,11 @@ impl RecordSnapshot<'_> {
                 (skipped, last) = (skipped + 1, position);
                 continue;
             }
-            let records = self.records_of(order.rule, &position, &entry)?;
+            let outline = if has_outlines { self.outline(&entry.key)? } else { None };
+            let mut records = match outline.filter(is_single) {
+                Some(outline) => vec![(position.clone(), outline)],
+                None => self.records_of(order.rule, &position, &entry)?,
+            };
             // Otherwise a repair may have deleted the key.
             if records.is_empty() && self.basis.is_none() {
                 let error = StorageError::mismatch(
@@ -196,6 +208,9 @@ impl RecordSnapshot<'_> {
                         .filter_map(|held| held.content.data())
                         .map(Bytes::len)
                         .sum::<usize>();
+            }
+            for (_, record) in records.iter_mut().filter(|it| omits_values && is_single(&it.1)) {
+                record.omit_values();
             }
             if places
                 .as_mut()

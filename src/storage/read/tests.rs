@@ -119,7 +119,7 @@ fn records_of_several_keys_are_returned_in_order() {
     let (_dir, _store, shard) = fresh();
     run_write(&shard, write(1, vec![put("a", "1"), put("b", "2")]));
     let keys = ["b", "x", "a"].map(Bytes::from);
-    let records: Vec<_> = shard.records(LWW, &keys).unwrap().map(Result::unwrap).collect();
+    let records: Vec<_> = shard.records(LWW, &keys, false).unwrap().map(Result::unwrap).collect();
     let values: Vec<bool> = records.iter().map(Option::is_some).collect();
     assert_eq!(values, [true, false, true]);
     assert_eq!(records[2], shard.record(LWW, b"a").unwrap());

@@ -102,7 +102,7 @@ impl Router {
                 let side = usize::from(!self.positions[0].contains(&entry.key));
                 return Ok(Route::One { side, namespace, item: None });
             }
-            Kind::Record | Kind::Tombstone => layout::user_key(key),
+            Kind::Record | Kind::Tombstone | Kind::Outline => layout::user_key(key),
             Kind::Hash => layout::hashed_key(key),
             Kind::Expiry => layout::parse_expiry(key).map(|(_, key)| key),
             Kind::Review => layout::review_key(key),

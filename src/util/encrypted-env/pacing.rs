@@ -4,9 +4,7 @@
 
 use std::ffi::c_void;
 
-use librocksdb_sys::{
-    rocksdb_options_set_ratelimiter, rocksdb_ratelimiter_destroy, rocksdb_ratelimiter_t,
-};
+use librocksdb_sys::rocksdb_options_t;
 use rocksdb::{AsRawPtr as _, Options};
 
 type Call = unsafe extern "C" fn(*const c_void, bool, bool);
@@ -22,26 +20,24 @@ pub enum BackgroundIo {
 }
 
 unsafe extern "C" {
-    fn tombolo_pacer(
+    fn tombolo_hook_jobs(
+        options: *mut rocksdb_options_t,
         hook: *const c_void,
         call: Call,
         release: Release,
-    ) -> *mut rocksdb_ratelimiter_t;
+    );
 }
 
 /// Makes flushes and compactions call `hook` before each read and write. A panic in it ends the process.
+/// Also keeps the data that they read out of the block cache, which must have been set.
 pub fn before_background_io<F: Fn(BackgroundIo) + Send + Sync + 'static>(
     options: &mut Options,
     hook: F,
 ) {
     let hook = Box::into_raw(Box::new(hook));
-    // SAFETY: both functions get only this `F`. The options are borrowed exclusively, and copy the shared
-    // pointer of the limiter, which is allocated as `rocksdb_ratelimiter_destroy` expects.
-    unsafe {
-        let limiter = tombolo_pacer(hook.cast(), call::<F>, release::<F>);
-        rocksdb_options_set_ratelimiter(options.as_raw_ptr(), limiter);
-        rocksdb_ratelimiter_destroy(limiter);
-    }
+    // SAFETY: both functions get only this `F`. The options are borrowed exclusively, and no open database shares
+    // their table factory.
+    unsafe { tombolo_hook_jobs(options.as_raw_ptr(), hook.cast(), call::<F>, release::<F>) };
 }
 
 unsafe extern "C" fn call<F: Fn(BackgroundIo)>(

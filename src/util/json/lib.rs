@@ -4,12 +4,14 @@
 //! contain default values. `docs/reference/http.md` describes it.
 //!
 //! ```
+//! use prost::Message as _;
 //! use prost_reflect::DynamicMessage;
 //!
 //! let descriptor = tombolo_json::descriptors().get_message_by_name("tombolo.v1.Value").unwrap();
-//! let mut value = DynamicMessage::new(descriptor);
+//! let mut value = DynamicMessage::new(descriptor.clone());
 //! tombolo_json::merge(&mut value, br#"{"dataBase64": "aGk"}"#).unwrap();
-//! assert_eq!(serde_json::to_string(&tombolo_json::Json(&value)).unwrap(), r#"{"data":"hi"}"#);
+//! let json = serde_json::to_string(&tombolo_json::Json::new(&descriptor, &value.encode_to_vec()));
+//! assert_eq!(json.unwrap(), r#"{"data":"hi"}"#);
 //! ```
 //!
 //! Invariants:
@@ -26,6 +28,7 @@ mod scalar;
 mod schema;
 #[cfg(test)]
 mod tests;
+mod wire;
 mod write;
 
 use std::sync::LazyLock;
@@ -37,7 +40,8 @@ pub use limits::{PARTS_MAX, has_parts, parts_max, too_many_parts};
 pub use read::{JsonError, merge};
 pub use scalar::{assign, assign_text, parse_switch};
 pub use schema::{Direction, Schemas, comment};
-pub use write::{Json, Style, Styled};
+pub use wire::bytes_in;
+pub use write::{Json, Style};
 
 /// The descriptors of the public API.
 pub fn descriptors() -> &'static DescriptorPool {

@@ -1,14 +1,14 @@
 use prost::Message as _;
-use prost_reflect::{DynamicMessage, Kind};
+use prost_reflect::{DynamicMessage, Kind, ReflectMessage as _};
 
-use crate::{Json, Style, Styled, assign_text, descriptors, form::is_content, merge};
+use crate::{Json, Style, assign_text, descriptors, form::is_content, merge};
 
 fn empty(name: &str) -> DynamicMessage {
     DynamicMessage::new(descriptors().get_message_by_name(&format!("tombolo.v1.{name}")).unwrap())
 }
 
 fn written(message: &DynamicMessage) -> String {
-    serde_json::to_string(&Json(message)).unwrap()
+    serde_json::to_string(&Json::new(&message.descriptor(), &message.encode_to_vec())).unwrap()
 }
 
 /// The written form of what was read, which must be read as the same message.
@@ -186,7 +186,13 @@ fn the_paths_of_field_masks_are_limited() {
 fn styled(name: &str, json: &str, style: Style, fields: &str) -> serde_json::Result<String> {
     let mut message = empty(name);
     merge(&mut message, json.as_bytes()).unwrap();
-    serde_json::to_string(&Styled { message: &message, style, fields: Some(fields) })
+    let descriptor = &message.descriptor();
+    serde_json::to_string(&Json {
+        descriptor,
+        message: &message.encode_to_vec(),
+        style,
+        fields: Some(fields),
+    })
 }
 
 #[test]

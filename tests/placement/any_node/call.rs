@@ -1,8 +1,10 @@
 //! Sends the JSON form of any request through gRPC or HTTP.
 
 use http_body_util::BodyExt as _;
+use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor};
 use serde_json::{Value, json};
+use tombolo_json::Json;
 use tombolo_testing::world::reason;
 use tonic::{
     Request, Status,
@@ -75,7 +77,8 @@ async fn call_grpc(
     while !has_snapshot(&reply)
         && let Some(message) = messages.message().await?
     {
-        join(&mut reply, serde_json::to_value(tombolo_json::Json(&message)).unwrap());
+        let json = serde_json::to_value(Json::new(&rpc.output(), &message.encode_to_vec()));
+        join(&mut reply, json.unwrap());
     }
     Ok(reply)
 }

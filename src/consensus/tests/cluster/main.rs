@@ -430,6 +430,26 @@ async fn a_leader_without_a_quorum_confirms_no_read() {
 }
 
 #[tokio::test]
+async fn a_follower_confirms_its_own_reads_only_if_it_makes_a_majority_with_the_leader() {
+    for voters in [3, 5] {
+        let cluster = Cluster::start_with(voters, steady).await;
+        cluster.make_permanent_leader(1).await;
+        let written = cluster.put("key", b"1").await.log_id.index;
+        cluster.wait_until_applied(written).await;
+        let read = || timeout(Duration::from_millis(500), cluster.node(2).group().read_index());
+        assert!(written <= read().await.unwrap().unwrap().index);
+
+        // The leader can get no answer in time, but the follower's question still arrives.
+        for node in cluster.running().filter(|node| node.id != 1) {
+            node.consensus().delay_confirmations(TIMEOUT);
+        }
+
+        let answer = read().await;
+        assert_eq!(matches!(answer, Ok(Ok(_))), voters == 3, "{voters} voters: {answer:?}");
+    }
+}
+
+#[tokio::test]
 async fn an_idle_leader_accepts_writes_although_every_heartbeat_is_answered_after_the_next() {
     let cluster = Cluster::start(steady).await;
     cluster.make_permanent_leader(1).await;
@@ -515,6 +535,8 @@ async fn reads_of_a_leader_include_what_its_followers_have_applied() {
     let is_new = |node: &Node| (node.value("key").unwrap() == "2").then_some(());
     follower.until("the write was not applied", is_new).await;
     let read = timeout(Duration::from_millis(300), group.read_barrier()).await;
+    assert!(read.is_err(), "{read:?} does not cover a value that the follower has served");
+    let read = timeout(Duration::from_millis(300), follower.group().read_index()).await;
     assert!(read.is_err(), "{read:?} does not cover a value that the follower has served");
 
     drop(suspended);

@@ -234,7 +234,7 @@ impl KvApi {
         }
         let (id, wanted) = (namespace.id, keys.clone());
         let records = shard.read(move |store| {
-            memory.collect(store.records(id, &wanted)?.map(|it| it.map(with_size)))
+            memory.collect(store.records(id, &wanted, keys_only)?.map(|it| it.map(with_size)))
         });
         let records = records.await.map_err(|error| self.gateway.status(error))?;
         self.gateway.check_still_held(shard, namespace.id)?;

@@ -158,11 +158,17 @@ impl KvApi {
         }
         ElementQuery::check_untyped(namespace.rule, message)?;
         let (id, key) = (namespace.id, message.key.clone());
-        let record = shard
-            .read(move |store| memory.collect(iter::once(store.record(id, &key).map(with_size))));
+        let keys_only = message.keys_only;
+        let record = shard.read(move |store| match keys_only {
+            true => {
+                let records = store.records(id, slice::from_ref(&key), true)?;
+                memory.collect(records.map(|record| record.map(with_size)))
+            }
+            false => memory.collect(iter::once(store.record(id, &key).map(with_size))),
+        });
         let record = record.await.map_err(|error| self.gateway.status(error))?.pop().flatten();
         self.gateway.check_still_held(shard, namespace.id)?;
-        let (key, keys_only) = (message.key.clone(), message.keys_only);
+        let key = message.key.clone();
         let mut result = scope.encode_key_result(namespace, key, record.as_ref(), keys_only);
         if let Some(dot) = message.value_of {
             result.versions.iter_mut().filter(|it| it.dot != Some(dot)).for_each(omit_value);

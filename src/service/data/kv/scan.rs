@@ -63,6 +63,9 @@ const PAGE_BYTES_MIN: usize = 16 << 10;
 /// A response is sent when it has this many bytes.
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 const RESPONSE_KEYS_MAX: usize = 512;
+/// The same for `count_only`, with the size that the results would have.
+const COUNT_BYTES_MAX: usize = 4 << 20;
+const COUNT_KEYS_MAX: usize = 8192;
 /// Responses that are buffered for a slow client.
 const RESPONSES_MAX: usize = 2;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -132,7 +135,7 @@ impl Scan {
             page_sizes: PageSizes::new(
                 &request,
                 namespace.rule,
-                query.is_some(),
+                query.as_deref(),
                 snapshots.frontiers().len(),
             ),
             snapshots,
@@ -262,9 +265,15 @@ impl Scan {
             self.count_pages();
             tokio::time::sleep(pause).await;
         }
+        let count_only = self.request.count_only;
+        let (bytes_max, keys_max) = match count_only {
+            true => (COUNT_BYTES_MAX, COUNT_KEYS_MAX),
+            false => (RESPONSE_BYTES_MAX, RESPONSE_KEYS_MAX),
+        };
         let mut results = Vec::new();
         let mut bytes = 0;
-        while bytes < RESPONSE_BYTES_MAX && results.len() < RESPONSE_KEYS_MAX && self.limit > 0 {
+        let mut keys = 0;
+        while bytes < bytes_max && keys < keys_max && self.limit > 0 {
             let Some(result) = self.next_key().await? else { break };
             // All values may have expired since the page was read.
             if result.versions.is_empty() {
@@ -273,7 +282,11 @@ impl Scan {
             }
             let result = self.cut(result).await?;
             bytes += result.encoded_len();
+            keys += 1;
             self.limit -= 1;
+            if count_only {
+                results.clear();
+            }
             results.push(result);
         }
         let last = results.last().filter(|_| !self.is_exhausted());
@@ -295,7 +308,9 @@ impl Scan {
         );
         let session_token = self.gateway.session_token(self.session.clone());
         let incomplete = self.snapshots.gap().map(|_| true);
-        Ok(pb::ScanResponse { results, page_token, session_token, incomplete })
+        let count = count_only.then_some(keys as u64);
+        results.retain(|_| !count_only);
+        Ok(pb::ScanResponse { results, page_token, session_token, incomplete, count })
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -325,6 +340,11 @@ impl Scan {
         self.fill().await?;
         let first = self.first_shard().and_then(|shard| shard.page.pop_front());
         let Some((key, record)) = first else { return Ok(None) };
+        if self.request.count_only {
+            let is_live = record.live_at(self.scope().now).next().is_some();
+            let versions = Vec::from_iter(is_live.then(pb::Version::default));
+            return Ok(Some(pb::KeyResult { key, versions, ..Default::default() }));
+        }
         let keys_only = self.request.keys_only;
         Ok(Some(self.scope().encode_key_result(&self.namespace, key, Some(&record), keys_only)))
     }

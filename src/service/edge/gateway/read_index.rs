@@ -1,19 +1,16 @@
-//! The call for a read index. Those to one node share a stream, so a scan of many shards sends each node one message.
+//! The calls for a read index. Most travel between the Raft groups (`consensus/reads.rs`).
 
 use std::time::Duration;
 
-use prost::Message;
 use tokio::time::Instant;
-use tombolo_core::{NamespaceId, ShardId};
+use tombolo_core::{NamespaceId, NodeId};
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
-use tombolo_shard::{Shard, catalog::Node};
-use tonic::{Response, Status, metadata::MetadataMap};
+use tombolo_shard::{ReadError, Revision, Shard};
+use tombolo_trace::Stage;
+use tonic::{Status, metadata::MetadataMap};
 
 use super::{Gateway, with_metadata};
-use crate::{
-    ask::{Question, decode_answer, unreadable},
-    reason::Reason,
-};
+use crate::{ask::Question, reason::Reason, routing::leader_is_late};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -34,6 +31,7 @@ impl ReadIndex {
     }
 }
 
+/// Nodes of release 0.6 ask it.
 impl Question for ReadIndex {
     const NAME: &'static str = "read index";
     const INCLUDES_CATALOG: bool = true;
@@ -51,39 +49,47 @@ impl Question for ReadIndex {
 }
 
 impl Gateway {
-    /// A call that is sent when it is first polled. Only a call of its own can carry metadata.
-    pub(super) fn read_index_call(
+    /// Asks the leader for a read index, once.
+    pub async fn read_index_from(
         &self,
-        leader: Node,
-        shard: ShardId,
+        leader: NodeId,
+        shard: &Shard,
         metadata: MetadataMap,
-    ) -> Result<impl Future<Output = Result<internal::ReadIndexResponse, Status>> + use<>, Status>
-    {
-        let channels = &self.routing.channels;
-        let (channel, streams) = (channels.get(&leader.raft)?, channels.read_indexes.clone());
-        let identity = Some(self.routing.identity_to(leader.id));
-        Ok(async move {
+        deadline: Instant,
+    ) -> Result<Revision, Status> {
+        let _stage = tombolo_trace::enter(Stage::ReadIndex);
+        let call = async {
             if metadata.is_empty() {
-                let question = internal::AskShardsRequest {
-                    identity: identity.clone(),
-                    name: ReadIndex::NAME.to_owned(),
-                    shards: vec![shard.0.into()],
-                    ..Default::default()
-                };
-                let (channel, deadline) = (|| Ok(channel.clone()), Instant::now() + TIMEOUT);
-                let answers = streams.send(&leader.raft, channel, question, deadline).await;
-                match answers.ok().and_then(|mut answers| answers.pop()).map(decode_answer) {
-                    Some(Ok(answer)) => return Message::decode(answer).map_err(|_| unreadable()),
-                    Some(Err(status)) if Reason::of(&status) != Some(Reason::ShardSplit) => {
-                        return Err(status);
-                    }
-                    // A sealed shard answers no question, and a node that drains closes the stream. Both may still lead.
-                    Some(Err(_)) | None => {}
+                match shard.group().read_index().await {
+                    Ok(barrier) => return Ok((barrier.term, barrier.index)),
+                    // It runs release 0.6, or can say why it refuses.
+                    Err(ReadError::NotLeader { leader: Some(_) }) => {}
+                    Err(_) => return Err(self.routing.no_leader(shard)),
                 }
             }
-            let request = internal::ReadIndexRequest { identity, group: shard.0.into() };
-            let mut client = NodeServiceClient::new(channel);
-            client.read_index(with_metadata(request, metadata)).await.map(Response::into_inner)
-        })
+            let response = Box::pin(self.call_for_read_index(leader, shard, metadata)).await?;
+            Ok((response.term, response.index))
+        };
+        // Cancellation safe: the call only reads. A slow leader is awaited, because the next attempt
+        // would take as long.
+        tokio::select! {
+            biased;
+            answer = call => answer.map(|(term, index)| Revision { shard: shard.id(), term, index }),
+            _ = tokio::time::timeout_at(deadline, shard.wait_silent(leader)) => Err(leader_is_late()),
+        }
+    }
+
+    async fn call_for_read_index(
+        &self,
+        leader: NodeId,
+        shard: &Shard,
+        metadata: MetadataMap,
+    ) -> Result<internal::ReadIndexResponse, Status> {
+        let unknown = || Reason::NodeNotFound.status(format!("node {leader} is unknown"), &[]);
+        let node = self.topology().node(leader).ok_or_else(unknown)?;
+        let identity = Some(self.routing.identity_to(leader));
+        let request = internal::ReadIndexRequest { identity, group: shard.id().0.into() };
+        let mut client = NodeServiceClient::new(self.routing.channels.get(&node.raft)?);
+        Ok(client.read_index(with_metadata(request, metadata)).await?.into_inner())
     }
 }

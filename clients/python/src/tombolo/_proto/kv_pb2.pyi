@@ -172,7 +172,7 @@ class KeyResult(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., versions: _Optional[_Iterable[_Union[_types_pb2.Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., partial: _Optional[bool] = ..., settle_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., merged: _Optional[_Union[_types_pb2.Merged, _Mapping]] = ..., merge_error: _Optional[_Union[_types_pb2.MergeError, _Mapping]] = ..., is_prefix: _Optional[bool] = ..., outside_home: _Optional[bool] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
-    __slots__ = ("namespace", "start_key", "end_key", "prefix", "limit", "page_token", "consistency", "reverse", "keys_only", "session_token", "delimiter")
+    __slots__ = ("namespace", "start_key", "end_key", "prefix", "limit", "page_token", "consistency", "reverse", "keys_only", "session_token", "delimiter", "count_only")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     START_KEY_FIELD_NUMBER: _ClassVar[int]
     END_KEY_FIELD_NUMBER: _ClassVar[int]
@@ -184,6 +184,7 @@ class ScanRequest(_message.Message):
     KEYS_ONLY_FIELD_NUMBER: _ClassVar[int]
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
     DELIMITER_FIELD_NUMBER: _ClassVar[int]
+    COUNT_ONLY_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     start_key: bytes
     end_key: bytes
@@ -195,22 +196,25 @@ class ScanRequest(_message.Message):
     keys_only: bool
     session_token: bytes
     delimiter: bytes
-    def __init__(self, namespace: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., limit: _Optional[int] = ..., page_token: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.ReadConsistency, _Mapping]] = ..., reverse: _Optional[bool] = ..., keys_only: _Optional[bool] = ..., session_token: _Optional[bytes] = ..., delimiter: _Optional[bytes] = ...) -> None: ...
+    count_only: bool
+    def __init__(self, namespace: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., limit: _Optional[int] = ..., page_token: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.ReadConsistency, _Mapping]] = ..., reverse: _Optional[bool] = ..., keys_only: _Optional[bool] = ..., session_token: _Optional[bytes] = ..., delimiter: _Optional[bytes] = ..., count_only: _Optional[bool] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
-    __slots__ = ("results", "page_token", "session_token", "incomplete")
+    __slots__ = ("results", "page_token", "session_token", "incomplete", "count")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
     INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[KeyResult]
     page_token: bytes
     session_token: bytes
     incomplete: bool
-    def __init__(self, results: _Optional[_Iterable[_Union[KeyResult, _Mapping]]] = ..., page_token: _Optional[bytes] = ..., session_token: _Optional[bytes] = ..., incomplete: _Optional[bool] = ...) -> None: ...
+    count: int
+    def __init__(self, results: _Optional[_Iterable[_Union[KeyResult, _Mapping]]] = ..., page_token: _Optional[bytes] = ..., session_token: _Optional[bytes] = ..., incomplete: _Optional[bool] = ..., count: _Optional[int] = ...) -> None: ...
 
 class QueryRequest(_message.Message):
-    __slots__ = ("namespace", "index", "equal", "at_least", "greater_than", "at_most", "less_than", "text_prefix", "tag", "after", "allow_incomplete", "limit", "page_token", "consistency", "reverse", "keys_only", "session_token")
+    __slots__ = ("namespace", "index", "equal", "at_least", "greater_than", "at_most", "less_than", "text_prefix", "tag", "after", "allow_incomplete", "limit", "page_token", "consistency", "reverse", "keys_only", "session_token", "count_only")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     EQUAL_FIELD_NUMBER: _ClassVar[int]
@@ -228,6 +232,7 @@ class QueryRequest(_message.Message):
     REVERSE_FIELD_NUMBER: _ClassVar[int]
     KEYS_ONLY_FIELD_NUMBER: _ClassVar[int]
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    COUNT_ONLY_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     index: str
     equal: _containers.RepeatedCompositeFieldContainer[IndexValue]
@@ -245,7 +250,8 @@ class QueryRequest(_message.Message):
     reverse: bool
     keys_only: bool
     session_token: bytes
-    def __init__(self, namespace: _Optional[str] = ..., index: _Optional[str] = ..., equal: _Optional[_Iterable[_Union[IndexValue, _Mapping]]] = ..., at_least: _Optional[_Union[IndexValue, _Mapping]] = ..., greater_than: _Optional[_Union[IndexValue, _Mapping]] = ..., at_most: _Optional[_Union[IndexValue, _Mapping]] = ..., less_than: _Optional[_Union[IndexValue, _Mapping]] = ..., text_prefix: _Optional[str] = ..., tag: _Optional[bytes] = ..., after: _Optional[_Union[IndexPosition, _Mapping]] = ..., allow_incomplete: _Optional[bool] = ..., limit: _Optional[int] = ..., page_token: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.ReadConsistency, _Mapping]] = ..., reverse: _Optional[bool] = ..., keys_only: _Optional[bool] = ..., session_token: _Optional[bytes] = ...) -> None: ...
+    count_only: bool
+    def __init__(self, namespace: _Optional[str] = ..., index: _Optional[str] = ..., equal: _Optional[_Iterable[_Union[IndexValue, _Mapping]]] = ..., at_least: _Optional[_Union[IndexValue, _Mapping]] = ..., greater_than: _Optional[_Union[IndexValue, _Mapping]] = ..., at_most: _Optional[_Union[IndexValue, _Mapping]] = ..., less_than: _Optional[_Union[IndexValue, _Mapping]] = ..., text_prefix: _Optional[str] = ..., tag: _Optional[bytes] = ..., after: _Optional[_Union[IndexPosition, _Mapping]] = ..., allow_incomplete: _Optional[bool] = ..., limit: _Optional[int] = ..., page_token: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.ReadConsistency, _Mapping]] = ..., reverse: _Optional[bool] = ..., keys_only: _Optional[bool] = ..., session_token: _Optional[bytes] = ..., count_only: _Optional[bool] = ...) -> None: ...
 
 class IndexValue(_message.Message):
     __slots__ = ("text", "number", "boolean", "null")

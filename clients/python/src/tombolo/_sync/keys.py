@@ -151,11 +151,9 @@ class Keys:
         return reads.Hits(self._scope, read, request, limit)
 
     def count(self, prefix: Data = b"", **options: Unpack[ReadOptions]) -> int:
-        """The number of keys with the prefix. It scans them, without their values."""
-        total = 0
-        for _ in self.scan(prefix, keys_only=True, **options):
-            total += 1
-        return total
+        """The number of keys with the prefix. A node reads them, but not their values."""
+        request = _scan_request(prefix, b"", None, False, True, b"")
+        return reads.count(self._scope, self._scope.plan_read(**options), request)
 
     def put(
         self,

@@ -26,6 +26,7 @@ _ScanOrQuery = kv_pb2.ScanRequest | kv_pb2.QueryRequest
 @dataclass
 class _Progress:
     incomplete: bool = False
+    count: int = 0
 
 
 class Hits:
@@ -111,8 +112,9 @@ def scan(
         while limit != 0:
             request.limit = limit or 0
             page = _next_page(stream, request, monotonic() + read.timeout, may_wait)
-            if progress and page.incomplete:
-                progress.incomplete = True
+            if progress:
+                progress.incomplete |= page.incomplete
+                progress.count += page.count
             scope.observe(read.token, page)
             request.page_token = page.page_token
             results = page.results[:limit]
@@ -128,6 +130,15 @@ def scan(
         raise
     finally:
         stream.close()
+
+
+def count(scope: Scope, read: Read, request: kv_pb2.ScanRequest) -> int:
+    request.count_only = True
+    progress = _Progress()
+    # A server of release 0.6 returns the keys instead.
+    for _ in scan(scope, read, request, None, progress):
+        progress.count += 1
+    return progress.count
 
 
 def read_page(scope: Scope, read: Read, request: kv_pb2.ScanRequest, limit: int) -> Page:

@@ -101,10 +101,7 @@ impl PinApi {
             (shard_id(shard), ScanRange { start, end, reverse })
         };
         let ranges = message.ranges.into_iter().map(range).collect();
-        let mut pages = pins.read(&self.gateway, ranges, limits).await?;
-        if limits.omits_values {
-            pages.iter_mut().flat_map(|it| &mut it.records).for_each(|(_, it)| it.omit_values());
-        }
+        let pages = pins.read(&self.gateway, ranges, limits).await?;
         let pages = Vec::from_iter(pages.into_iter().map(|page| pack(&(page.records, page.next))));
         memory.resize(pages.iter().map(Bytes::len).sum());
         Ok((pages, memory))

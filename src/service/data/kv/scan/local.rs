@@ -29,7 +29,7 @@ const PIN_RECORDS: usize = 16;
 pub(super) struct PageLimits {
     pub(super) keys_max: usize,
     pub(super) bytes_max: usize,
-    /// Whether another node may leave out the values.
+    /// See [`PinnedRecords::scan_keys`](tombolo_storage::PinnedRecords::scan_keys).
     pub(super) omits_values: bool,
 }
 
@@ -188,7 +188,10 @@ impl ShardPin {
             };
             let _ = pinned.send(Ok((snapshot.frontier().clone(), gap)));
             while let Some((range, limits, page)) = received.recv().await {
-                let _ = page.send(snapshot.scan(&range, limits.keys_max, limits.bytes_max));
+                let _ = page.send(match limits.omits_values {
+                    true => snapshot.scan_keys(&range, limits.keys_max, limits.bytes_max),
+                    false => snapshot.scan(&range, limits.keys_max, limits.bytes_max),
+                });
             }
         });
         owner.as_mut().now_or_never();

@@ -3,7 +3,7 @@
 use tombolo_core::Rule;
 use tombolo_proto::v1 as pb;
 
-use super::{PAGE_BYTES_MIN, local::PageLimits};
+use super::{PAGE_BYTES_MIN, local::PageLimits, query::Query};
 
 /// The records of one page of each shard.
 const KEYS_MAX: usize = 4096;
@@ -24,11 +24,11 @@ impl PageSizes {
     pub(super) fn new(
         request: &pb::ScanRequest,
         rule: Rule,
-        is_query: bool,
+        query: Option<&Query>,
         shards: usize,
     ) -> Self {
         // The limits of a query's pages count entries, also for documents.
-        let has_plain_keys = is_query || (!rule.is_typed() && request.delimiter.is_empty());
+        let has_plain_keys = query.is_some() || (!rule.is_typed() && request.delimiter.is_empty());
         let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);
         let keys = match limit {
             _ if !request.delimiter.is_empty() => KEYS_MIN,
@@ -37,7 +37,9 @@ impl PageSizes {
             1.. if has_plain_keys => (limit / shards.saturating_sub(1).max(1)).saturating_add(2),
             _ => usize::MAX,
         };
-        let omits_values = request.keys_only && !rule.is_typed() && !is_query;
+        let omits_values = request.keys_only
+            && !rule.is_typed()
+            && query.is_none_or(|query| query.may_omit_values);
         Self { shards: shards.max(1), keys, has_plain_keys, expired: 0, omits_values }
     }
 

@@ -9,11 +9,12 @@ use bytes::Bytes;
 use futures::Stream;
 use prost::Message as _;
 use tombolo_core::{
-    Rule,
+    Record, Rule,
     access::Verb,
     catalog::Namespace,
     document::Nodes,
     index::{Definition, Entry, Filter, Gap, Part, Scalar, Selection},
+    level,
     token::TokenKey,
 };
 use tombolo_edge::{
@@ -42,6 +43,8 @@ pub(in crate::kv) struct Query {
     /// The entry of `after`.
     after: Option<Bytes>,
     pub(super) allows_gaps: bool,
+    /// Hosts of release 0.6 would also omit the values that decide whether a key matches.
+    pub(super) may_omit_values: bool,
     /// Of the parameters, for page tokens.
     pub(super) hash: u32,
     /// The entry of the last key that was returned.
@@ -56,7 +59,9 @@ impl KvApi {
     ) -> Result<impl Stream<Item = Result<pb::ScanResponse, Status>> + Send + use<>, Status> {
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
         let definition = find(&self.gateway, &namespace, &message.index, call).await?;
-        let query = Query::new(&definition, &message).map_err(|problem| {
+        let topology = self.gateway.topology();
+        let level = topology.levels.of(topology.region);
+        let query = Query::new(&definition, &message, level).map_err(|problem| {
             Reason::RequestInvalid.status(format!("index `{}`: {problem}", message.index), &[])
         })?;
         let scan = pb::ScanRequest {
@@ -68,6 +73,7 @@ impl KvApi {
             consistency: message.consistency,
             reverse: message.reverse,
             keys_only: message.keys_only,
+            count_only: message.count_only,
             session_token: message.session_token,
             ..Default::default()
         };
@@ -114,7 +120,11 @@ fn scalars(values: &[pb::IndexValue]) -> Result<Vec<Scalar<'_>>, String> {
 }
 
 impl Query {
-    fn new(definition: &Definition, message: &pb::QueryRequest) -> Result<Self, String> {
+    fn new(
+        definition: &Definition,
+        message: &pb::QueryRequest,
+        level: u32,
+    ) -> Result<Self, String> {
         let selection = definition.select(&Filter {
             tag: message.tag.clone(),
             equal: scalars(&message.equal)?,
@@ -151,6 +161,7 @@ impl Query {
             part: selection.part(),
             after: after.transpose()?,
             allows_gaps: message.allow_incomplete,
+            may_omit_values: level::OUTLINES <= level,
             hash: hasher.finalize(),
             last: Bytes::new(),
             selection,
@@ -220,6 +231,11 @@ fn beyond(entry: &Bytes, reverse: bool) -> Bytes {
     if reverse { entry.clone() } else { end_of_prefix(entry).unwrap_or_else(|| key_after(entry)) }
 }
 
+/// No such record has an entry. So its shard has omitted the value, because the entry alone shows that it matches.
+fn has_only_an_empty_value(record: &Record) -> bool {
+    matches!(record.siblings(), [only] if only.content.data().is_some_and(Bytes::is_empty))
+}
+
 impl Scan {
     /// The key of the next entry. It has no versions if the query does not return it there.
     pub(super) async fn next_hit(&mut self) -> Result<Option<pb::KeyResult>, Status> {
@@ -248,8 +264,10 @@ impl Scan {
                 _ => None,
             }
         });
+        let is_omitted = !self.namespace.rule.is_typed()
+            && matches!(&records[..], [(_, record)] if has_only_an_empty_value(record));
         let is_match = |query: &&mut Box<Query>| {
-            query.selection.first_match(&result.key, values).as_ref() == Some(&entry)
+            is_omitted || query.selection.first_match(&result.key, values).as_ref() == Some(&entry)
         };
         match self.query.as_mut().filter(is_match) {
             Some(query) => query.last = entry,

@@ -54,11 +54,12 @@ impl KvApi {
 
     pub(in crate::kv) async fn open_scan(
         &self,
-        message: pb::ScanRequest,
+        mut message: pb::ScanRequest,
         query: Option<Box<Query>>,
         call: &CallOptions,
     ) -> Result<impl Stream<Item = Result<pb::ScanResponse, Status>> + Send + use<>, Status> {
         let (gateway, deadline) = (&self.gateway, call.deadline);
+        message.keys_only |= message.count_only;
         let session = gateway.session(&message.session_token)?;
         let namespace = gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
         tombolo_trace::set_target(&namespace.name, None);
@@ -162,7 +163,7 @@ impl PrepareScan {
         {
             return Ok(None);
         }
-        let mut sizes = PageSizes::new(scan, namespace.rule, query.is_some(), shards.len());
+        let mut sizes = PageSizes::new(scan, namespace.rule, query, shards.len());
         let range = record_range(gateway.token_key(), scan, query, namespace.rule)?;
         Ok(range.map(|range| FirstRead {
             prepare: self.encode_to_vec().into(),
