@@ -57,6 +57,7 @@ pub use pipes::Pipes;
 
 use backup::BackupCommand;
 use debug::DebugCommand;
+use futures::future::BoxFuture;
 use output::Format;
 use sink::SinkCommand;
 use std::io::Write;
@@ -104,7 +105,12 @@ pub enum DataCommand {
 /// Runs a command until it ends or is interrupted. Prints errors to `io.err`.
 ///
 /// `root` is the program's complete command line, for shell completions and manual pages.
-pub async fn run(command: DataCommand, root: clap::Command, mut io: Io) -> Exit {
+pub fn run(command: DataCommand, root: clap::Command, io: Io) -> BoxFuture<'static, Exit> {
+    // Without the box, the caller's crate would compile all commands again.
+    Box::pin(run_to_exit(command, root, io))
+}
+
+async fn run_to_exit(command: DataCommand, root: clap::Command, mut io: Io) -> Exit {
     let format = command.error_format();
     let is_list =
         matches!(command, DataCommand::Scan(_) | DataCommand::Query(_) | DataCommand::Dump(_))

@@ -36,7 +36,7 @@ pub(crate) async fn create_backup(node: &TestNode, place: &Path, log: &Path) -> 
         interrupt: Box::pin(std::future::pending()),
         open_stored: None,
     };
-    Box::pin(tombolo_commands::run(cli.command, Cli::command(), io)).await
+    tombolo_commands::run(cli.command, Cli::command(), io).await
 }
 
 pub(crate) fn has_begun_export(node: &TestNode) -> bool {

@@ -92,7 +92,11 @@ enum Drill {
 ///
 /// # Errors
 /// If something cannot be started, or the region is not as it should be after the repair.
-pub async fn run(args: DrillArgs, out: &mut (dyn Write + Send)) -> anyhow::Result<ExitCode> {
+pub fn run(args: DrillArgs, out: &mut (dyn Write + Send)) -> crate::Running<'_> {
+    Box::pin(drill(args, out))
+}
+
+async fn drill(args: DrillArgs, out: &mut (dyn Write + Send)) -> anyhow::Result<ExitCode> {
     let data = tempfile::Builder::new().prefix("tombolo-drill-").tempdir()?;
     let program = std::env::current_exe().context("finding this executable")?;
     let mut rehearsal = Rehearsal {

@@ -233,11 +233,16 @@ pub struct Environment {
 ///
 /// # Errors
 /// Invalid arguments, a node that did not start, or a rejected subcommand.
-pub async fn run(args: DemoArgs, out: &mut (dyn Write + Send)) -> anyhow::Result<ExitCode> {
-    let program = std::env::current_exe().context("finding this executable")?;
-    let registry = Registry::of_user().context("finding the runtime directory")?;
-    run_in(Environment { program, registry }, args, out).await
+pub fn run(args: DemoArgs, out: &mut (dyn Write + Send)) -> Running<'_> {
+    Box::pin(async {
+        let program = std::env::current_exe().context("finding this executable")?;
+        let registry = Registry::of_user().context("finding the runtime directory")?;
+        run_in(Environment { program, registry }, args, out).await
+    })
 }
+
+/// Without the box, the caller's crate would compile the command again.
+pub type Running<'a> = futures::future::LocalBoxFuture<'a, anyhow::Result<ExitCode>>;
 
 /// Like [`run`], in a given environment.
 ///
