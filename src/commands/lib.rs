@@ -57,7 +57,7 @@ pub use pipes::Pipes;
 
 use backup::BackupCommand;
 use debug::DebugCommand;
-use futures::future::BoxFuture;
+use futures::future::LocalBoxFuture;
 use output::Format;
 use sink::SinkCommand;
 use std::io::Write;
@@ -105,7 +105,7 @@ pub enum DataCommand {
 /// Runs a command until it ends or is interrupted. Prints errors to `io.err`.
 ///
 /// `root` is the program's complete command line, for shell completions and manual pages.
-pub fn run(command: DataCommand, root: clap::Command, io: Io) -> BoxFuture<'static, Exit> {
+pub fn run(command: DataCommand, root: clap::Command, io: Io) -> LocalBoxFuture<'static, Exit> {
     // Without the box, the caller's crate would compile all commands again.
     Box::pin(run_to_exit(command, root, io))
 }

@@ -36,9 +36,10 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tombolo_core::NodeId;
 
+use self::step::STEP_MAX;
 pub(crate) use self::step::Steps;
 use crate::group::Replica;
 use crate::lease::Lease;
@@ -91,7 +92,10 @@ enum Kind {
 #[derive(Default)]
 struct Readers {
     waiting: Vec<oneshot::Sender<Answer>>,
-    running: bool,
+    /// The number of the task that will take them.
+    task: u64,
+    /// When that task began its round; `None` if it has ended.
+    busy_since: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -189,18 +193,24 @@ impl Reads {
 
     async fn next_round(self: &Arc<Self>, kind: Kind) -> Answer {
         let (answer, confirmed) = oneshot::channel();
-        let start = {
+        let task = {
             let mut state = self.state.lock();
             if state.stopped {
                 return Err(ReadError::Stopped);
             }
             let readers = &mut state.readers[kind as usize];
             readers.waiting.push(answer);
-            !std::mem::replace(&mut readers.running, true)
+            // A follower's rounds overlap if they are slow, because the leader may need a round of its own.
+            let is_slow = |since: Instant| kind == Kind::Follower && STEP_MAX < since.elapsed();
+            readers.busy_since.is_none_or(is_slow).then(|| {
+                readers.busy_since = Some(Instant::now());
+                readers.task += 1;
+                readers.task
+            })
         };
-        if start {
+        if let Some(task) = task {
             // In its own task, because the reader that starts the round may be cancelled.
-            self.replica.tasks.spawn("read barrier", self.clone().run_rounds(kind));
+            self.replica.tasks.spawn("read barrier", self.clone().run_rounds(kind, task));
         }
         confirmed.await.unwrap_or(Err(ReadError::Stopped))
     }
@@ -216,7 +226,7 @@ impl Reads {
         Ok(self.covering(&id, self.announced())?.filter(|_| is_valid))
     }
 
-    async fn run_rounds(self: Arc<Self>, kind: Kind) {
+    async fn run_rounds(self: Arc<Self>, kind: Kind, task: u64) {
         loop {
             let step = match kind {
                 Kind::Leader | Kind::Follower => Some(self.transport.read_steps.enter().await),
@@ -232,8 +242,11 @@ impl Reads {
                 let _ = reader.send(answer.clone());
             }
             let readers = &mut self.state.lock().readers[kind as usize];
-            readers.running = !readers.waiting.is_empty();
-            if !readers.running {
+            if readers.task != task {
+                return;
+            }
+            readers.busy_since = (!readers.waiting.is_empty()).then(Instant::now);
+            if readers.busy_since.is_none() {
                 return;
             }
         }
@@ -248,7 +261,7 @@ impl Reads {
         let vote = self.replica.newest_vote();
         tokio::select! {
             biased;
-            answer = self.transport.read_index(node, self.replica.group(), vote) => {
+            answer = self.transport.read_index(node, self.replica.data.id(), vote) => {
                 answer.map_err(|_| unknown)?.ok_or(ReadError::NotLeader { leader: Some(NodeId(node)) })
             }
             _ = metrics.wait_until(|metrics| metrics.current_leader != leader) => Err(unknown),

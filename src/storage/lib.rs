@@ -97,7 +97,7 @@ pub use inventory::DropMark;
 pub use ledger::LedgerSize;
 pub use migrate::has_format_5;
 pub use policies::PolicyState;
-pub use read::{PinnedRecords, ScanPage, ScanRange};
+pub use read::{PinnedRecords, ScanPage, ScanRange, looks_omitted};
 pub use renewal::Renewal;
 pub use search::{Found, Quota, SKIPPED_MAX, Search};
 pub use shard::{Position, ShardStore};

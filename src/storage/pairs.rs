@@ -93,6 +93,11 @@ impl Pairs {
         found.transpose().map_err(|error| self.error(&error))
     }
 
+    /// Whether [`get`](Self::get) needs no lookup in RocksDB.
+    pub(crate) fn is_in_memory(&self, key: &[u8]) -> bool {
+        self.layers.read().get(key).is_some() || self.cache.get(key).is_some()
+    }
+
     fn is_dropped(&self) -> bool {
         self.is_dropped.load(Ordering::SeqCst)
     }

@@ -22,6 +22,7 @@ use tombolo_core::{
 };
 use tombolo_sabotage::Bug;
 
+pub use self::index::looks_omitted;
 use crate::{
     ShardStore, StorageError,
     apply::DROPPED_BY_REPAIR,
@@ -415,6 +416,23 @@ impl ShardStore {
             return self.inner.check_unsealed(namespace).map(|()| record);
         }
         self.record_snapshot(namespace)?.record(&mut keys, key)
+    }
+
+    /// Like [`record`](Self::record), but large values may be empty.
+    ///
+    /// # Errors
+    /// If it cannot be read.
+    pub fn record_or_outline(
+        &self,
+        namespace: NamespaceId,
+        key: &[u8],
+    ) -> Result<Option<Record>, StorageError> {
+        if !self.inner.pairs.is_in_memory(Keys::new(self.inner.id).record(namespace, key))
+            && let Some(outline) = self.record_snapshot(namespace)?.outline(key)?
+        {
+            return Ok(Some(outline));
+        }
+        self.record(namespace, key)
     }
 
     /// Reads the records of several keys at one moment, one by one in the order of `keys`. With `may_omit_values`, large

@@ -181,6 +181,27 @@ async fn a_short_scan_sends_each_other_node_one_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_count_returns_no_keys_also_from_a_node_without_replicas() {
+    let mut cluster = Cluster::start(&[("us", 3)], 3).await;
+    cluster.wait_for_newest_level().await;
+    let spare = cluster.join_without_replicas("us").await;
+    let keys = cluster.client("us").await.namespace("default");
+    put_all(&keys, (0..8200).map(|number| (format!("k{number}"), "v"))).await;
+    keys.put("k/large", vec![1; 20_000]).await.unwrap();
+    keys.put("k/expired", vec![1; 20_000]).ttl(Duration::from_millis(1)).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(100)).await;
+
+    assert_eq!(keys.scan().count().await.unwrap(), 8201);
+    assert_eq!(keys.scan().limit(8195).count().await.unwrap(), 8195);
+    for node in [0, spare] {
+        let page = Http::to(&cluster.nodes[node]).get("/v1/kv/default?countOnly").await.ok();
+        assert_eq!(page["count"], "8201");
+        assert!(page["results"] == serde_json::json!([]) && page["pageToken"] == "", "{page}");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwarded_writes_share_a_stream_and_count_once() {
     let (cluster, calls) = start(1, |node| &mut node.config.listen.client).await;
     cluster.make_leader(0).await;

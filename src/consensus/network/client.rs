@@ -230,40 +230,41 @@ impl Transport {
 
     /// Returns the newest vote that a peer's replica of a group has seen, after this call began.
     pub(crate) async fn newest_vote(&self, node: u64, group: u64) -> RpcResult<Vote> {
-        Ok(self.ask_vote(node, pb::VoteQuestion { group, ..Default::default() }).await?.0)
+        let answer = self.ask_vote(node, pb::VoteQuestion { group, ..Default::default() }).await?;
+        required(answer.vote, "vote").map(vote_from_wire)
     }
 
-    /// Asks a leader for a read index, and tells it this replica's newest vote.
+    /// Asks a leader for a read index, and tells it this replica's newest vote. `None` if it answers without one.
     pub(crate) async fn read_index(
         &self,
         node: u64,
-        group: u64,
+        shard: ShardId,
         own: Vote,
     ) -> RpcResult<Option<ReadBarrier>> {
         let reader = Some(vote_to_wire(&own));
-        let question = pb::VoteQuestion { group, reader, ..Default::default() };
-        let (vote, index) = self.ask_vote(node, question).await?;
-        Ok(index.map(|index| ReadBarrier { index, term: vote.leader_id.term }))
+        let question = pb::VoteQuestion { group: shard.0.into(), reader, ..Default::default() };
+        let answer = self.ask_vote(node, question).await?;
+        if let Some((vote, index)) = answer.vote.zip(answer.read_index) {
+            return Ok(Some(ReadBarrier { index, term: vote.term }));
+        }
+        // A leader of release 0.6 answers only this call.
+        let committed = self.ask_leader(node, shard).await.ok().and_then(|it| it.committed);
+        Ok(committed.map(|at| ReadBarrier { index: at.index, term: at.term }))
     }
 
     /// Succeeds if a node has opened a group, or does so within a moment.
     pub(crate) async fn await_group(&self, node: u64, group: u64) -> RpcResult<()> {
-        self.ask_vote(node, pb::VoteQuestion { group, awaits_group: true, ..Default::default() })
-            .await
-            .map(drop)
+        let question = pb::VoteQuestion { group, awaits_group: true, ..Default::default() };
+        required(self.ask_vote(node, question).await?.vote, "vote").map(drop)
     }
 
-    async fn ask_vote(
-        &self,
-        node: u64,
-        question: pb::VoteQuestion,
-    ) -> RpcResult<(Vote, Option<u64>)> {
+    async fn ask_vote(&self, node: u64, question: pb::VoteQuestion) -> RpcResult<pb::VoteAnswer> {
         let peer = self.peer(node)?;
         self.ensure_contact(node, &peer).await?;
-        let vote = peer.votes.send(question).await;
+        let answer = peer.votes.send(question).await;
         // In a real partition, the response would be lost, too.
         self.peer(node)?;
-        vote.map_err(|status| rpc_error(&status))
+        answer.map_err(|status| rpc_error(&status))
     }
 
     /// Makes contact with a peer. The response has its directory id, the groups that it has state

@@ -17,7 +17,7 @@ use tonic::{Response, Status, Streaming};
 
 use crate::network::identity::Identities;
 use crate::open_groups::OpenGroups;
-use crate::types::{Vote, vote_from_wire, vote_to_wire};
+use crate::types::{vote_from_wire, vote_to_wire};
 
 const MESSAGE_BYTES: usize = 64 << 10;
 /// The approximate size of a question, and of an answer.
@@ -38,7 +38,7 @@ pub(crate) struct VoteProtocol {
 
 impl Protocol for VoteProtocol {
     type Call = pb::VoteQuestion;
-    type Reply = (Vote, Option<u64>);
+    type Reply = pb::VoteAnswer;
     type CallFrame = pb::VotesRequest;
     type ReplyFrame = pb::VotesResponse;
 
@@ -61,11 +61,7 @@ impl Protocol for VoteProtocol {
     }
 
     fn decode(&self, response: pb::VotesResponse) -> Vec<(u64, Result<Self::Reply, Status>)> {
-        let result = |pb::VoteAnswer { number, vote, read_index }| {
-            let vote = vote.map(|vote| (vote_from_wire(vote), read_index));
-            (number, vote.ok_or_else(|| Status::unavailable("the peer cannot answer")))
-        };
-        response.answers.into_iter().map(result).collect()
+        response.answers.into_iter().map(|answer| (answer.number, Ok(answer))).collect()
     }
 
     fn size_of(_: &Self::Call) -> usize {

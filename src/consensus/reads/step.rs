@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 /// So a distant or silent peer delays the reads of other groups only this long.
-const STEP_MAX: Duration = Duration::from_millis(2);
+pub(super) const STEP_MAX: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct Steps(watch::Sender<Step>);

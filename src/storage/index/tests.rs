@@ -224,6 +224,30 @@ fn a_drop_removes_the_entries_of_keys_with_any_first_byte() {
     assert_eq!(count_pairs(&shard, Kind::Index), 0);
 }
 
+#[test]
+fn a_query_of_keys_omits_the_values_unless_they_decide_a_match() {
+    let (_dir, _store, shard) = fresh();
+    let large = format!(r#"{{"a":1,"b":"{}"}}"#, "x".repeat(16 << 10));
+    run_write(&shard, write(1, vec![put("large", large), put("small", r#"{"a":2}"#)]));
+    run(&shard, &[change(IndexChange::Define(Rule::Lww, vec![on("/a")]))]);
+    build(&shard, 1);
+    let hits = || {
+        let (pinned, _) = shard.pin_index(LWW, whole()).unwrap();
+        let page = pinned.scan_keys(&ScanRange::default(), 10, usize::MAX).unwrap();
+        Vec::from_iter(page.records.iter().map(|(_, record)| crate::looks_omitted(record)))
+    };
+    let replace = |key: &[u8], value: &[u8]| {
+        overwrite(&shard, crate::layout::Keys::new(SHARD).record(LWW, key), Some(value));
+    };
+
+    replace(b"large", b"unreadable");
+    assert_eq!(hits(), [true, true]);
+    let mut emptied = shard.record(LWW, b"small").unwrap().unwrap();
+    emptied.omit_values();
+    replace(b"small", &emptied.to_bytes());
+    assert_eq!(hits(), [true], "as while a repair merges an empty value");
+}
+
 fn gap(shard: &ShardStore, namespace: NamespaceId) -> Option<Gap> {
     shard.pin_index(namespace, whole()).unwrap().1
 }

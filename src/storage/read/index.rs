@@ -71,6 +71,11 @@ impl Places {
     }
 }
 
+/// For a record of [`PinnedRecords::scan_keys`] in the order of an index: whether its entry alone shows that it matches.
+pub fn looks_omitted(record: &Record) -> bool {
+    matches!(record.siblings(), [only] if only.content.data().is_some_and(Bytes::is_empty))
+}
+
 impl ShardStore {
     /// Like [`pin_records`](Self::pin_records), but scans then take ranges of entries. The key of each record in a page is its
     /// entry; for a document, which is never divided, the rest of the record's key follows. Also returns why the part may lack keys.
@@ -148,8 +153,6 @@ impl RecordSnapshot<'_> {
         max_bytes: usize,
         omits_values: bool,
     ) -> Result<ScanPage, StorageError> {
-        // A key has several entries in an array, and a repair may have changed it.
-        let omits_values = omits_values && order.places.is_none() && self.basis.is_none();
         let (page, markers) = markers::count(|| {
             self.read_hits(order, range, max_keys.max(1), max_bytes, omits_values)
         });
@@ -170,7 +173,9 @@ impl RecordSnapshot<'_> {
         omits_values: bool,
     ) -> Result<ScanPage, StorageError> {
         self.shard.check_not_lost(self.namespace, None)?;
-        let has_outlines = omits_values && self.has_outlines();
+        // A key has several entries in an array, and a repair may have changed it.
+        let trusts_entries = omits_values && order.places.is_none() && self.basis.is_none();
+        let has_outlines = trusts_entries && self.has_outlines();
         // Among siblings, the entry may be that of an expired one.
         let is_single = |record: &Record| record.siblings().len() == 1;
         let (mut page, mut pairs) = (ScanPage::default(), self.iterate_entries(order.id, range));
@@ -187,10 +192,14 @@ impl RecordSnapshot<'_> {
                 continue;
             }
             let outline = if has_outlines { self.outline(&entry.key)? } else { None };
-            let mut records = match outline.filter(is_single) {
-                Some(outline) => vec![(position.clone(), outline)],
-                None => self.records_of(order.rule, &position, &entry)?,
-            };
+            if let Some(outline) = outline.filter(is_single) {
+                bytes += position.len();
+                page.records.push((position.clone(), outline));
+                hits += 1;
+                last = position;
+                continue;
+            }
+            let mut records = self.records_of(order.rule, &position, &entry)?;
             // Otherwise a repair may have deleted the key.
             if records.is_empty() && self.basis.is_none() {
                 let error = StorageError::mismatch(
@@ -209,7 +218,9 @@ impl RecordSnapshot<'_> {
                         .map(Bytes::len)
                         .sum::<usize>();
             }
-            for (_, record) in records.iter_mut().filter(|it| omits_values && is_single(&it.1)) {
+            // A value that is really empty matches nothing.
+            records.retain(|(_, record)| !(omits_values && looks_omitted(record)));
+            for (_, record) in records.iter_mut().filter(|it| trusts_entries && is_single(&it.1)) {
                 record.omit_values();
             }
             if places

@@ -12,6 +12,7 @@ use super::{IN_MEMORY_MAX, RecordSnapshot, ScanPage, ScanRange};
 use crate::{
     StorageError, in_memory,
     layout::{Keys, Kind},
+    markers,
     pairs::Cursor,
 };
 
@@ -33,7 +34,17 @@ impl RecordSnapshot<'_> {
 
     /// Outlines lack what a repair is merging.
     fn outlines(&self, range: &ScanRange) -> Option<Cursor<'_>> {
-        self.basis.is_none().then(|| self.iterate_range(Kind::Outline, range)).flatten()
+        let seek = || self.noting_markers(range, || self.iterate_range(Kind::Outline, range));
+        self.basis.is_none().then(seek).flatten()
+    }
+
+    fn noting_markers<T>(&self, range: &ScanRange, step: impl FnOnce() -> T) -> T {
+        let (result, markers) = markers::count(step);
+        self.shard.note_skipped_markers(markers, || {
+            let end = range.end.as_deref();
+            Keys::new(self.shard.id).range(Kind::Outline, self.namespace, &range.start, end)
+        });
+        result
     }
 
     pub(super) fn has_outlines(&self) -> bool {
@@ -108,7 +119,7 @@ impl RecordSnapshot<'_> {
             let (digest, record) = self.decode_outline(value)?;
             digests.extend(needs_digests.then_some(digest));
             page.records.push((key, record));
-            outlines.advance();
+            self.noting_markers(range, || outlines.advance());
         }
     }
 }
@@ -163,6 +174,22 @@ mod tests {
             }
             prop_assert_eq!(found, expected);
         }
+    }
+
+    #[test]
+    fn repeated_scans_get_rid_of_the_markers_of_deleted_outlines() {
+        let (_dir, _store, shard) = fresh();
+        let mut batch = crate::pairs::Batch::default();
+        (0..6000u32)
+            .for_each(|key| batch.delete(Keys::new(SHARD).outline(LWW, &key.to_be_bytes())));
+        shard.inner.pairs.write(batch).unwrap();
+
+        for _ in 0..2 {
+            assert!(shard.marker_compaction().unwrap().is_none());
+            shard.pin_records(LWW).unwrap().scan_keys(&ScanRange::default(), 1, 1).unwrap();
+        }
+
+        assert!(shard.marker_compaction().unwrap().is_some());
     }
 
     #[test]

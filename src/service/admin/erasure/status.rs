@@ -120,7 +120,7 @@ impl Regions {
             );
         }
         if waits.is_empty() {
-            waits.push("its shards to remove the keys from their change logs, which every sink and continuous backup must read first, for up to a day, and from any repair that is running".to_owned());
+            waits.push("its shards to remove the keys from their change logs, which every sink and continuous backup must read first, for up to a day, and from any unfinished repair or import".to_owned());
         }
         waits
     }

@@ -159,12 +159,10 @@ impl KvApi {
         ElementQuery::check_untyped(namespace.rule, message)?;
         let (id, key) = (namespace.id, message.key.clone());
         let keys_only = message.keys_only;
-        let record = shard.read(move |store| match keys_only {
-            true => {
-                let records = store.records(id, slice::from_ref(&key), true)?;
-                memory.collect(records.map(|record| record.map(with_size)))
-            }
-            false => memory.collect(iter::once(store.record(id, &key).map(with_size))),
+        let record = shard.read(move |store| {
+            let record =
+                if keys_only { store.record_or_outline(id, &key) } else { store.record(id, &key) };
+            memory.collect(iter::once(record.map(with_size)))
         });
         let record = record.await.map_err(|error| self.gateway.status(error))?.pop().flatten();
         self.gateway.check_still_held(shard, namespace.id)?;

@@ -62,7 +62,7 @@ impl Gateway {
             if metadata.is_empty() {
                 match shard.group().read_index().await {
                     Ok(barrier) => return Ok((barrier.term, barrier.index)),
-                    // It runs release 0.6, or can say why it refuses.
+                    // The other call gets the reason, such as a split.
                     Err(ReadError::NotLeader { leader: Some(_) }) => {}
                     Err(_) => return Err(self.routing.no_leader(shard)),
                 }

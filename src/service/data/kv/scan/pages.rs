@@ -17,7 +17,7 @@ pub(super) struct PageSizes {
     /// Whether each record is one of the keys that the scan's limit counts, unless it has expired.
     has_plain_keys: bool,
     expired: usize,
-    omits_values: bool,
+    pub(super) omits_values: bool,
 }
 
 impl PageSizes {

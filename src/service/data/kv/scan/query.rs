@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::Stream;
 use prost::Message as _;
 use tombolo_core::{
-    Record, Rule,
+    Rule,
     access::Verb,
     catalog::Namespace,
     document::Nodes,
@@ -29,7 +29,7 @@ use tombolo_proto::v1::{
     query_request::{Lower, Upper},
 };
 use tombolo_shard::end_of_prefix;
-use tombolo_storage::ScanRange;
+use tombolo_storage::{ScanRange, looks_omitted};
 use tonic::Status;
 
 use super::Scan;
@@ -231,11 +231,6 @@ fn beyond(entry: &Bytes, reverse: bool) -> Bytes {
     if reverse { entry.clone() } else { end_of_prefix(entry).unwrap_or_else(|| key_after(entry)) }
 }
 
-/// No such record has an entry. So its shard has omitted the value, because the entry alone shows that it matches.
-fn has_only_an_empty_value(record: &Record) -> bool {
-    matches!(record.siblings(), [only] if only.content.data().is_some_and(Bytes::is_empty))
-}
-
 impl Scan {
     /// The key of the next entry. It has no versions if the query does not return it there.
     pub(super) async fn next_hit(&mut self) -> Result<Option<pb::KeyResult>, Status> {
@@ -264,8 +259,8 @@ impl Scan {
                 _ => None,
             }
         });
-        let is_omitted = !self.namespace.rule.is_typed()
-            && matches!(&records[..], [(_, record)] if has_only_an_empty_value(record));
+        let is_omitted = self.page_sizes.omits_values
+            && matches!(&records[..], [(_, record)] if looks_omitted(record));
         let is_match = |query: &&mut Box<Query>| {
             is_omitted || query.selection.first_match(&result.key, values).as_ref() == Some(&entry)
         };
