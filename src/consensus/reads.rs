@@ -174,10 +174,11 @@ impl Reads {
         }
         let Leading { id, members } = self.leading()?;
         let announced = self.announced();
-        let is_confirmed = [vote, self.replica.newest_vote()].iter().all(|it| it.leader_id == id)
-            && has_majority(&members, |voter| [node, self.node].contains(voter))
-            && self.transport.peer(node).is_ok()
-            && !self.state.lock().stopped;
+        let is_confirmed =
+            [vote, self.replica.newest_vote()].iter().all(|newest| newest.leader_id == id)
+                && has_majority(&members, |voter| [node, self.node].contains(voter))
+                && self.transport.peer(node).is_ok()
+                && !self.state.lock().stopped;
         if is_confirmed
             && let Ok(barrier) = timeout(self.limit, self.wait_until_applied(&id, announced)).await
         {

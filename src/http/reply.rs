@@ -170,7 +170,8 @@ async fn page(replies: &mut Replies) -> Result<Bytes, Status> {
     {
         let PageEnd { page_token, count } = PageEnd::decode(encoded.clone())
             .map_err(|error| Status::internal(error.to_string()))?;
-        end = PageEnd { page_token, count: count.map(|it| it + end.count.unwrap_or_default()) };
+        end =
+            PageEnd { page_token, count: count.map(|count| count + end.count.unwrap_or_default()) };
         bytes += encoded.len();
         parts.push(encoded);
     }

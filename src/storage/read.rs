@@ -450,7 +450,7 @@ impl ShardStore {
         let mut buffer = Keys::new(self.inner.id);
         Ok(keys.iter().map(move |key| {
             let outline = if may_omit_values { records.outline(key)? } else { None };
-            outline.map_or_else(|| records.record(&mut buffer, key), |it| Ok(Some(it)))
+            outline.map_or_else(|| records.record(&mut buffer, key), |found| Ok(Some(found)))
         }))
     }
 

@@ -248,7 +248,7 @@ impl Transport {
             return Ok(Some(ReadBarrier { index, term: vote.term }));
         }
         // A leader of release 0.6 answers only this call.
-        let committed = self.ask_leader(node, shard).await.ok().and_then(|it| it.committed);
+        let committed = self.ask_leader(node, shard).await.ok().and_then(|reply| reply.committed);
         Ok(committed.map(|at| ReadBarrier { index: at.index, term: at.term }))
     }
 

@@ -229,15 +229,18 @@ fn a_query_of_keys_omits_the_values_unless_they_decide_a_match() {
     let (_dir, _store, shard) = fresh();
     let large = format!(r#"{{"a":1,"b":"{}"}}"#, "x".repeat(16 << 10));
     run_write(&shard, write(1, vec![put("large", large), put("small", r#"{"a":2}"#)]));
-    run(&shard, &[change(IndexChange::Define(Rule::Lww, vec![on("/a")]))]);
+    let mut definition = on("/a");
+    definition.fields[0].each = false;
+    let id = definition.id();
+    run(&shard, &[change(IndexChange::Define(Rule::Lww, vec![definition]))]);
     build(&shard, 1);
     let hits = || {
-        let (pinned, _) = shard.pin_index(LWW, whole()).unwrap();
+        let (pinned, _) = shard.pin_index(LWW, Part { id, ..whole() }).unwrap();
         let page = pinned.scan_keys(&ScanRange::default(), 10, usize::MAX).unwrap();
         Vec::from_iter(page.records.iter().map(|(_, record)| crate::looks_omitted(record)))
     };
     let replace = |key: &[u8], value: &[u8]| {
-        overwrite(&shard, crate::layout::Keys::new(SHARD).record(LWW, key), Some(value));
+        overwrite(&shard, Keys::new(SHARD).record(LWW, key), Some(value));
     };
 
     replace(b"large", b"unreadable");

@@ -220,7 +220,8 @@ impl RecordSnapshot<'_> {
             }
             // A value that is really empty matches nothing.
             records.retain(|(_, record)| !(omits_values && looks_omitted(record)));
-            for (_, record) in records.iter_mut().filter(|it| trusts_entries && is_single(&it.1)) {
+            for (_, record) in records.iter_mut().filter(|hit| trusts_entries && is_single(&hit.1))
+            {
                 record.omit_values();
             }
             if places
