@@ -1,4 +1,4 @@
-//! Runs one step of the write path several times: `tombolo-instructions STEP TIMES`. Without
+//! Runs one step of a write or a read several times: `tombolo-instructions STEP TIMES`. Without
 //! arguments, lists the steps.
 //!
 //! `scripts/instructions` counts the instructions of each step, which does not depend on the load of
@@ -17,10 +17,13 @@ use tombolo_core::change::Change;
 use tombolo_core::command::{
     Check, Command, Condition, Outcome, WriteOutcome, decode_batch, encode_batch,
 };
+use tombolo_core::document::{Document, Edit, Nodes};
 use tombolo_core::execute::execute;
+use tombolo_core::index::{Definition, EntryFormat, Field, Json};
 use tombolo_core::merkle::{Tree, digest, leaf_of};
 use tombolo_core::repair::{MissingCause, RecordDiff, Sides, merge};
 use tombolo_core::testing::MemoryState;
+use tombolo_core::typed::{Action, Mutation};
 use tombolo_core::{Record, Rule, VersionVector};
 
 use crate::inputs::{KEYS, change, concurrent, delta, put, puts};
@@ -28,7 +31,9 @@ use crate::inputs::{KEYS, change, concurrent, delta, put, puts};
 /// Prepares a step, and returns a function that runs it once.
 type Prepare = fn() -> Box<dyn FnMut()>;
 
-const STEPS: [(&str, Prepare); 7] = [
+const FIELDS: usize = 100;
+
+const STEPS: [(&str, Prepare); 11] = [
     ("merge-records", merge_records),
     ("overwrite-record", overwrite_record),
     ("encode-decode-change", encode_decode_change),
@@ -36,6 +41,10 @@ const STEPS: [(&str, Prepare); 7] = [
     ("update-merkle-tree", update_merkle_tree),
     ("execute-put", || execute_write(1, false)),
     ("execute-commit-one-shard", || execute_write(2, true)),
+    ("put-100-fields", || edit_document(Edit::put(document(FIELDS, 1)))),
+    ("patch-1-of-100-fields", || edit_document(Edit::patch(document(1, 1)))),
+    ("read-100-fields", read_document),
+    ("index-100-fields-25-times", index_value),
 ];
 
 fn main() {
@@ -130,5 +139,66 @@ fn execute_write(keys: u64, has_checks: bool) -> Box<dyn FnMut()> {
         state.changes.clear();
         let Ok(outcome) = execute(&mut state, black_box(&command));
         assert!(matches!(outcome, Outcome::Write(Ok(WriteOutcome::Written(_)))));
+    })
+}
+
+/// A document whose first field has this value.
+fn document(fields: usize, first: usize) -> Document {
+    let members = (0..fields).map(|number| format!(r#""field{number}":{}"#, number.max(first)));
+    let text = format!("{{{}}}", Vec::from_iter(members).join(","));
+    Document::parse(b"", text.as_bytes()).unwrap()
+}
+
+fn write_of(edit: Edit) -> Command {
+    let Command::Write(mut write) = put(1, KEYS) else { unreachable!() };
+    let key = write.operations.remove(0).key;
+    let action = Action::Document(Box::new(Edit { restates: true, ..edit }));
+    write.mutations.push(Mutation { key, path: Vec::new(), action, context: None, expire: None });
+    write.rule = Rule::Json;
+    Command::Write(write)
+}
+
+fn state_with_document() -> MemoryState {
+    let mut state = MemoryState { level: tombolo_core::level::NEWEST, ..MemoryState::default() };
+    let Ok(_) = execute(&mut state, &write_of(Edit::put(document(FIELDS, 0))));
+    state
+}
+
+/// Executes an edit of a stored document.
+fn edit_document(edit: Edit) -> Box<dyn FnMut()> {
+    let mut state = state_with_document();
+    let command = write_of(edit);
+    Box::new(move || {
+        state.requests.clear();
+        state.changes.clear();
+        let Ok(outcome) = execute(&mut state, black_box(&command));
+        assert!(matches!(outcome, Outcome::Write(Ok(WriteOutcome::Written(_)))));
+    })
+}
+
+/// Turns the records of a document into its text.
+fn read_document() -> Box<dyn FnMut()> {
+    let state = state_with_document();
+    Box::new(move || {
+        let mut nodes = Nodes::default();
+        state.records.iter().for_each(|((_, key), record)| nodes.add(key, record));
+        black_box(nodes.document().to_text());
+    })
+}
+
+/// Derives the entries of a value in 25 indexes of four fields.
+fn index_value() -> Box<dyn FnMut()> {
+    let text = document(FIELDS, 0).to_text();
+    let field = |number| Field { path: format!("/field{number}"), ..Field::default() };
+    let index = |first| Definition {
+        fields: (first..first + 4).map(field).collect(),
+        ..Definition::default()
+    };
+    let indexes = Vec::from_iter((0..FIELDS).step_by(4).map(index));
+    Box::new(move || {
+        let values = [Json::parse(black_box(&text))];
+        for index in &indexes {
+            black_box(index.entries(b"key", &values, EntryFormat::Sixth));
+        }
     })
 }

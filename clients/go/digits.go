@@ -25,20 +25,20 @@ func unmarshalExactly(data []byte, target any) error {
 	return err
 }
 
-// mayRound reports whether the text has many digits in a row, or the exponent of a tiny number.
+// mayRound reports whether the text has a number that a float64 would round, or a string that looks like one.
 func mayRound(data []byte) bool {
-	digits := 0
-	for at, char := range data {
-		if '0' <= char && char <= '9' {
-			digits++
-		} else if char != '.' {
-			digits = 0
-		}
-		if digits > floatDigits || digits == 3 && at >= 4 && bytes.EqualFold(data[at-4:at-2], []byte("e-")) {
-			return true
+	for token := range bytes.FieldsFuncSeq(data, func(char rune) bool { return !isInNumber(char) }) {
+		if len(token) > floatDigits || bytes.Contains(token, []byte("e-")) || bytes.Contains(token, []byte("E-")) {
+			if _, isExact := exactFloat(json.Number(token)); !isExact && json.Valid(token) {
+				return true
+			}
 		}
 	}
 	return false
+}
+
+func isInNumber(char rune) bool {
+	return '0' <= char && char <= '9' || char == '.' || char == '-' || char == '+' || char == 'e' || char == 'E'
 }
 
 // restoreFloats replaces each [json.Number] in an interface by a float64, unless that would round it.

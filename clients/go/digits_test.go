@@ -38,3 +38,8 @@ func TestLongNumbersSurviveARoundTrip(t *testing.T) {
 	equal(t, string(must(json.Marshal(got))), text)
 	equal(t, decode("k", []byte(text+"x"), nil, &got) != nil, true)
 }
+
+func TestExactFloatsAndTextAreDecodedOnce(t *testing.T) {
+	equal(t, mayRound([]byte(`{"one-time":0.14285714285714285,"id":"123e4567-e89b-12d3-a456-426614174000","n":1e-7}`)), false)
+	equal(t, mayRound([]byte(`{"a":0.14285714285714285,"b":[true,9007199254740993]}`)), true)
+}

@@ -313,7 +313,7 @@ func TestLock(t *testing.T) {
 }
 
 func TestDeletePrefix(t *testing.T) {
-	for rule, count := range map[Rule]int{RuleLWW: deletionPageKeys + 10, RuleJSON: 10} {
+	for rule, count := range map[Rule]int{RuleLWW: 1034, RuleJSON: 10} {
 		t.Run(rule.String(), func(t *testing.T) {
 			keys, writes := newNamespace(t, rule), []Write{Put("b", []byte("1"))}
 			for number := range count {
@@ -322,9 +322,8 @@ func TestDeletePrefix(t *testing.T) {
 			for batch := range slices.Chunk(writes, 100) {
 				must(keys.Commit(ctx, batch))
 			}
-			stale := must(keys.Read(ctx, "b"))
-			ok(t, keys.Put(ctx, "b", []byte("2")))
-			equal(t, must(keys.deleteSeen(ctx, rule, stale)), true)
+			equal(t, must(keys.Count(ctx, Query{Prefix: "a/"})), count)
+			equal(t, must(keys.Count(ctx, Query{Limit: 7})), 7)
 			equal(t, must(keys.DeletePrefix(ctx, "a/")), Deletion{Deleted: count})
 			equal(t, len(must(keys.Page(ctx, Query{})).Entries), 1)
 		})

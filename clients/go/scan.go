@@ -45,6 +45,13 @@ func (n *Namespace) Page(ctx context.Context, query Query) (Page, error) {
 	return n.newScan(query).page(ctx)
 }
 
+// Count returns the number of entries that [Namespace.Scan] would yield, without fetching them.
+func (n *Namespace) Count(ctx context.Context, query Query) (int, error) {
+	s := &scan{namespace: n, query: query, countOnly: true}
+	_, err := s.run(ctx, func(Entry) bool { return true })
+	return s.count, err
+}
+
 // scan is one run over keys, or over an index.
 type scan struct {
 	namespace *Namespace
@@ -52,6 +59,8 @@ type scan struct {
 	// For an index, it has the fields that query lacks.
 	index      *pb.QueryRequest
 	incomplete bool
+	countOnly  bool
+	count      int
 }
 
 func (n *Namespace) newScan(query Query) *scan {
@@ -109,7 +118,8 @@ func (s *scan) run(ctx context.Context, yield func(Entry) bool) ([]byte, error) 
 		return &pb.ScanRequest{
 			Namespace: n.name, Consistency: n.consistency.proto, SessionToken: pack(sent), PageToken: after, Limit: left,
 			Prefix: []byte(query.Prefix), StartKey: []byte(query.Start), EndKey: []byte(query.End),
-			Delimiter: []byte(query.Delimiter), Reverse: query.Reverse, KeysOnly: query.KeysOnly,
+			Delimiter: []byte(query.Delimiter), Reverse: query.Reverse, KeysOnly: query.KeysOnly || s.countOnly,
+			CountOnly: s.countOnly,
 		}
 	}
 	receive := func(response *pb.ScanResponse) bool {
@@ -120,7 +130,9 @@ func (s *scan) run(ctx context.Context, yield func(Entry) bool) ([]byte, error) 
 				return false
 			}
 		}
-		after, left = response.PageToken, left-min(left, uint64(len(response.Results)))
+		found := uint64(len(response.Results)) + response.GetCount()
+		s.count += int(found)
+		after, left = response.PageToken, left-min(left, found)
 		isComplete = len(after) == 0 || query.Limit > 0 && left == 0
 		return true
 	}

@@ -54,6 +54,8 @@ func purposeOf(request proto.Message) purpose {
 		return purpose{namespace: r.Namespace}
 	case *pb.TouchRequest:
 		return purpose{namespace: r.Namespace, key: r.Key, prefersHome: true, isWrite: true}
+	case *deletionStep:
+		return purpose{namespace: r.Namespace, key: r.key, prefersHome: true, isWrite: len(r.PageToken) > 0}
 	case *pb.CommitRequest:
 		p := purpose{namespace: r.Namespace, prefersHome: true, isWrite: true, isConditional: len(r.Checks) > 0}
 		if len(r.Writes) > 0 {

@@ -247,6 +247,9 @@ pub struct VoteAnswer {
     /// If it was asked for, and the replica leads with this vote. Release 0.6 never sends it.
     #[prost(uint64, optional, tag = "3")]
     pub read_index: ::core::option::Option<u64>,
+    /// A read index was asked for, and the replica has none to give. Release 0.6 never sends it.
+    #[prost(bool, tag = "4")]
+    pub refuses_read: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VoteRequest {

@@ -57,6 +57,7 @@
     "/tombolo.v1.KvService/BatchGet",
     "/tombolo.v1.KvService/Commit",
     "/tombolo.v1.KvService/Delete",
+    "/tombolo.v1.KvService/DeletePrefix",
     "/tombolo.v1.KvService/Get",
     "/tombolo.v1.KvService/JoinSessions",
     "/tombolo.v1.KvService/Multiplex",

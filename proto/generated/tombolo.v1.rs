@@ -1073,6 +1073,58 @@ pub struct TouchResponse {
     pub session_token: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeletePrefixRequest {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Instead of a prefix: all keys of the namespace.
+    #[prost(bool, tag = "3")]
+    pub all: bool,
+    /// Only the keys after this one, to resume a deletion with its `last_key`.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub after_key: ::prost::bytes::Bytes,
+    /// Only counts the keys that would be deleted.
+    #[prost(bool, tag = "5")]
+    pub dry_run: bool,
+    /// Asks for `deleted_keys` and `kept_keys`.
+    #[prost(bool, tag = "6")]
+    pub list_keys: bool,
+    /// From the response to the previous step; empty in the first one.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub page_token: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "8")]
+    pub session_token: ::prost::bytes::Bytes,
+    /// As in PutRequest.
+    #[prost(uint64, tag = "9")]
+    pub client_number: u64,
+}
+/// The keys that one step has finished. There may be none.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeletePrefixResponse {
+    /// The number of keys that were found, and are gone.
+    #[prost(uint32, tag = "1")]
+    pub deleted: u32,
+    /// The number of keys that still have a value, because it was written after the first step.
+    #[prost(uint32, tag = "2")]
+    pub kept: u32,
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub deleted_keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub kept_keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The last of these keys, in byte order.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub last_key: ::prost::bytes::Bytes,
+    /// Empty after the last step. It can have 100 kB.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub page_token: ::prost::bytes::Bytes,
+    /// If only the home of a key accepts its writes, send the next step to the home of this key.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub next_key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "8")]
+    pub session_token: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinSessionsRequest {
     /// One or more.
     #[prost(bytes = "bytes", repeated, tag = "1")]
@@ -1414,6 +1466,33 @@ pub mod kv_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.KvService", "Touch"));
             self.inner.unary(req, path, codec).await
         }
+        /// Takes one step of deleting the keys with a prefix. Repeat the call with each `page_token` until that is empty. The first
+        /// step only finds keys, and later writes survive. Needs grants to read and write the keys. A step that fails may have
+        /// deleted some keys, and can be repeated. From release 0.7 on.
+        pub async fn delete_prefix(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeletePrefixRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeletePrefixResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.KvService/DeletePrefix",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.KvService", "DeletePrefix"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Waits until other regions have applied the writes of one namespace that a session token covers.
         /// Otherwise fails with DEADLINE_EXCEEDED, reason REPLICATION_PENDING, and the regions that lack some.
         pub async fn await_replication(
@@ -1573,6 +1652,16 @@ pub mod kv_service_server {
             &self,
             request: tonic::Request<super::TouchRequest>,
         ) -> std::result::Result<tonic::Response<super::TouchResponse>, tonic::Status>;
+        /// Takes one step of deleting the keys with a prefix. Repeat the call with each `page_token` until that is empty. The first
+        /// step only finds keys, and later writes survive. Needs grants to read and write the keys. A step that fails may have
+        /// deleted some keys, and can be repeated. From release 0.7 on.
+        async fn delete_prefix(
+            &self,
+            request: tonic::Request<super::DeletePrefixRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeletePrefixResponse>,
+            tonic::Status,
+        >;
         /// Waits until other regions have applied the writes of one namespace that a session token covers.
         /// Otherwise fails with DEADLINE_EXCEEDED, reason REPLICATION_PENDING, and the regions that lack some.
         async fn await_replication(
@@ -2063,6 +2152,51 @@ pub mod kv_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TouchSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.KvService/DeletePrefix" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeletePrefixSvc<T: KvService>(pub Arc<T>);
+                    impl<
+                        T: KvService,
+                    > tonic::server::UnaryService<super::DeletePrefixRequest>
+                    for DeletePrefixSvc<T> {
+                        type Response = super::DeletePrefixResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeletePrefixRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KvService>::delete_prefix(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeletePrefixSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

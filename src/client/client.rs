@@ -461,7 +461,10 @@ impl WriteReply for AnyReply {
     fn write_token(&self) -> Option<&Bytes> {
         let restored = self.0.downcast_ref::<v1::RestoreConflictResponse>();
         let resolved = self.0.downcast_ref::<v1::ResolveConflictResponse>();
-        restored.map(|reply| &reply.session_token).or(resolved.map(|reply| &reply.session_token))
+        let deleted = self.0.downcast_ref::<v1::DeletePrefixResponse>();
+        (restored.map(|reply| &reply.session_token))
+            .or(resolved.map(|reply| &reply.session_token))
+            .or(deleted.map(|reply| &reply.session_token))
     }
 }
 

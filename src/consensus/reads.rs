@@ -38,6 +38,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tombolo_core::NodeId;
+use tombolo_sabotage::Bug;
 
 use self::step::STEP_MAX;
 pub(crate) use self::step::Steps;
@@ -158,11 +159,10 @@ impl Reads {
 
     /// Waits for a barrier that does not rely on a lease. Cancel safe.
     pub(crate) async fn confirmed_barrier(self: &Arc<Self>) -> Answer {
-        if self.state.lock().stopped {
-            return Err(ReadError::Stopped);
-        }
         // A follower's readers need no round to learn that.
-        self.leading()?;
+        if let Err(error) = self.leading() {
+            return Err(if self.state.lock().stopped { ReadError::Stopped } else { error });
+        }
         let _stage = tombolo_trace::enter(tombolo_trace::Stage::ReadIndex);
         self.next_round(Kind::Leader).await
     }
@@ -176,7 +176,8 @@ impl Reads {
         let announced = self.announced();
         let is_confirmed =
             [vote, self.replica.newest_vote()].iter().all(|newest| newest.leader_id == id)
-                && has_majority(&members, |voter| [node, self.node].contains(voter))
+                && (has_majority(&members, |voter| [node, self.node].contains(voter))
+                    || Bug::MinorityRead.is_on())
                 && self.transport.peer(node).is_ok()
                 && !self.state.lock().stopped;
         if is_confirmed

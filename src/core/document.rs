@@ -228,6 +228,19 @@ impl Document {
         self.nodes.keys().map(Vec::as_slice)
     }
 
+    /// The paths of the nodes that `other` lacks, or has with another value. Both are read once.
+    pub(crate) fn paths_unlike<'a>(&'a self, other: &Self) -> Vec<&'a [Bytes]> {
+        let mut others = other.nodes.iter().peekable();
+        let mut paths = Vec::new();
+        for (path, value) in &self.nodes {
+            while others.next_if(|&(earlier, _)| earlier < path).is_some() {}
+            if others.next_if(|&other| other == (path, value)).is_none() {
+                paths.push(path.as_slice());
+            }
+        }
+        paths
+    }
+
     /// Makes objects of all nodes above a path.
     fn add_parents(&mut self, path: &[Bytes]) {
         for parent in (0..path.len()).map(|depth| &path[..depth]) {

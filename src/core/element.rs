@@ -13,6 +13,8 @@
 //!
 //! Not here: what operations do to elements ([`crate::typed`]).
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 
 use crate::{
@@ -151,26 +153,8 @@ impl Element {
 
     /// Parses a record's key; `None` if it is not the key of an element.
     pub fn from_key(key: &[u8]) -> Option<Self> {
-        let (user_key, mut rest) = take_part(key)?;
-        let mut path = Vec::new();
-        while let [FIELD, after @ ..] = rest {
-            let (name, after) = take_part(after)?;
-            path.push(name);
-            rest = after;
-        }
-        let (&tag, rest) = rest.split_first()?;
-        let part = match (Kind::from_tag(tag)?, rest) {
-            (Kind::Set, member) => Part::Member(Bytes::copy_from_slice(member)),
-            (Kind::Counter, share) => {
-                let (region, incarnation) = share.split_first_chunk::<2>()?;
-                let region = RegionId(u16::from_be_bytes(*region));
-                let incarnation = u32::from_be_bytes(incarnation.try_into().ok()?);
-                Part::Share(Actor { region, incarnation })
-            }
-            (kind, []) => Part::Whole(kind),
-            (_, _) => return None,
-        };
-        Some(Self { key: user_key, path, part })
+        let (path, part) = place_of(key)?;
+        Some(Self { key: take_part(key)?.0, path, part })
     }
 }
 
@@ -218,9 +202,9 @@ pub fn user_key(rule: Rule, key: &Bytes) -> Bytes {
 }
 
 fn escape(part: &[u8], encoded: &mut Vec<u8>) {
-    for &byte in part {
-        encoded.push(byte);
-        if byte == 0 {
+    for piece in part.split_inclusive(|&byte| byte == 0) {
+        encoded.extend_from_slice(piece);
+        if piece.last() == Some(&0) {
             encoded.push(ESCAPED);
         }
     }
@@ -233,23 +217,48 @@ pub(crate) fn put_part(part: &[u8], encoded: &mut Vec<u8>) {
 
 /// Decodes the first part, and returns the rest.
 pub(crate) fn take_part(encoded: &[u8]) -> Option<(Bytes, &[u8])> {
+    split_part(encoded).map(|(part, rest)| (part.into_owned().into(), rest))
+}
+
+fn split_part(mut rest: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
     let mut part = Vec::new();
-    let mut rest = encoded;
     loop {
-        let (&byte, after) = rest.split_first()?;
-        rest = after;
-        if byte != 0 {
-            part.push(byte);
-            continue;
-        }
-        let (&mark, after) = rest.split_first()?;
-        rest = after;
-        match mark {
-            ESCAPED => part.push(0),
-            END => return Some((part.into(), rest)),
+        let (piece, after) = rest.split_at(rest.iter().position(|&byte| byte == 0)?);
+        match after {
+            [0, END, after @ ..] if part.is_empty() => return Some((piece.into(), after)),
+            [0, END, after @ ..] => return Some(([&part, piece].concat().into(), after)),
+            [0, ESCAPED, after @ ..] => {
+                part.extend_from_slice(&rest[..=piece.len()]);
+                rest = after;
+            }
             _ => return None,
         }
     }
+}
+
+/// The path and the part in a record's key; `None` if it is not the key of an element.
+pub(crate) fn place_of(key: &[u8]) -> Option<(Vec<Bytes>, Part)> {
+    let (_, mut rest) = split_part(key)?;
+    let mut path = Vec::new();
+    while let [FIELD, after @ ..] = rest {
+        let (name, after) = take_part(after)?;
+        path.reserve_exact(1);
+        path.push(name);
+        rest = after;
+    }
+    let (&tag, rest) = rest.split_first()?;
+    let part = match (Kind::from_tag(tag)?, rest) {
+        (Kind::Set, member) => Part::Member(Bytes::copy_from_slice(member)),
+        (Kind::Counter, share) => {
+            let (region, incarnation) = share.split_first_chunk::<2>()?;
+            let region = RegionId(u16::from_be_bytes(*region));
+            let incarnation = u32::from_be_bytes(incarnation.try_into().ok()?);
+            Part::Share(Actor { region, incarnation })
+        }
+        (kind, []) => Part::Whole(kind),
+        (_, _) => return None,
+    };
+    Some((path, part))
 }
 
 /// The reason a path or a set entry is rejected.

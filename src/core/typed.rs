@@ -80,7 +80,7 @@ pub(crate) fn is_register(key: &[u8]) -> bool {
 }
 
 pub(crate) fn kind_of(key: &[u8]) -> Option<Kind> {
-    Element::from_key(key).map(|element| element.part.kind())
+    crate::element::place_of(key).map(|(_, part)| part.kind())
 }
 
 /// A region's share of a counter.

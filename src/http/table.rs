@@ -21,6 +21,7 @@ pub(crate) const TABLE: &[(Method, &str, &str)] = &[
     (Method::POST, "/v1/kv/{namespace}:batchGet", "BatchGet"),
     (Method::POST, "/v1/kv/{namespace}:commit", "Commit"),
     (Method::POST, "/v1/kv/{namespace}:touch", "Touch"),
+    (Method::POST, "/v1/kv/{namespace}:deletePrefix", "DeletePrefix"),
     (Method::POST, "/v1/kv/{namespace}:awaitReplication", "AwaitReplication"),
     (Method::POST, "/v1/kv:multiplex", "Multiplex"),
     (Method::POST, "/v1/sessions:join", "JoinSessions"),

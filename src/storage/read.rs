@@ -3,6 +3,7 @@
 //! Each call reads the state of one moment, and does a bounded amount of work: a scan over many
 //! tombstones returns an empty page and the key at which to continue.
 
+mod chunks;
 mod index;
 pub(crate) mod outlines;
 
@@ -22,6 +23,7 @@ use tombolo_core::{
 };
 use tombolo_sabotage::Bug;
 
+pub(crate) use self::chunks::Chunks;
 pub use self::index::looks_omitted;
 use crate::{
     ShardStore, StorageError,
@@ -38,6 +40,8 @@ const SKIPPED_MAX: usize = 4096;
 /// Maximum number of records that a scan visits on a thread that must not block: more would take
 /// too long.
 const IN_MEMORY_MAX: usize = 256;
+/// A page has room for this many records from the start.
+const PAGE_RESERVED_MAX: usize = 64;
 
 /// The keys to scan, and their order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -231,6 +235,10 @@ impl RecordSnapshot<'_> {
         let mut keys = Keys::new(shard.id);
         let (mut bytes, mut skipped) = (0, 0);
         let mut last_visited = Bytes::new();
+        // Separate, because some readers keep only the keys.
+        let mut key_chunks = Chunks::default();
+        let mut value_chunks = Chunks::default();
+        page.records.reserve(max_keys.min(PAGE_RESERVED_MAX));
         loop {
             let record_key = shard.key_at(&records)?;
             let staged_key = diffs.as_ref().map(|pairs| shard.key_at(pairs)).transpose()?.flatten();
@@ -241,7 +249,7 @@ impl RecordSnapshot<'_> {
                 (Some(record), Some(staged)) => record.min(staged),
             };
             let (has_record, is_staged) = (record_key == Some(key), staged_key == Some(key));
-            let key = Bytes::copy_from_slice(key);
+            let key = key_chunks.copy(key);
             let is_full = max_keys.max(1) <= page.records.len()
                 || (max_bytes <= bytes && !page.records.is_empty())
                 || SKIPPED_MAX <= skipped;
@@ -256,7 +264,7 @@ impl RecordSnapshot<'_> {
             let record = if is_staged {
                 self.record(&mut keys, &key)?.unwrap_or_default()
             } else {
-                shard.record_in(&self.snapshot, Bytes::copy_from_slice(value))?
+                shard.record_in(&self.snapshot, value_chunks.copy(value))?
             };
             if reverse {
                 last_visited = key.clone();
@@ -448,6 +456,7 @@ impl ShardStore {
     ) -> Result<impl Iterator<Item = Result<Option<Record>, StorageError>>, StorageError> {
         let records = self.record_snapshot(namespace)?;
         let mut buffer = Keys::new(self.inner.id);
+        let may_omit_values = may_omit_values && records.has_outlines();
         Ok(keys.iter().map(move |key| {
             let outline = if may_omit_values { records.outline(key)? } else { None };
             outline.map_or_else(|| records.record(&mut buffer, key), |found| Ok(Some(found)))

@@ -5,8 +5,10 @@ use tombolo_client::{
     Client, Commit, Keyspace, Operations,
     proto::{Rule, Verb},
 };
+use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient};
 use tombolo_testing::{
-    Certificates, Cluster, create_user, grant, wait_for_namespace, wait_until, with_links_paused,
+    Certificates, Cluster, channel, create_user, grant, wait_for_namespace, wait_until,
+    with_links_paused, world::reason,
 };
 
 use crate::security::access::{DENIED, refusal};
@@ -57,7 +59,7 @@ async fn names(keys: &Keyspace) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_after_the_scan_survive_under_every_rule() {
+async fn writes_after_the_start_survive_under_every_rule() {
     let cluster = Cluster::start(&[("us", 1)], 2).await;
     let client = cluster.client("us").await;
     let all: Vec<String> = (0..1030).map(|number| format!("{{t}}a{number:04}")).collect();
@@ -72,9 +74,56 @@ async fn writes_after_the_scan_survive_under_every_rule() {
         keys.delete("{t}a1028").await.unwrap();
         let page = pages.try_next().await.unwrap().unwrap();
 
-        assert_eq!((page.deleted.len(), &page.kept[..]), (5, &["{t}a1027".into()][..]), "{rule:?}");
+        assert_eq!(page.deleted, ["{t}a1024", "{t}a1025", "{t}a1026", "{t}a1029"], "{rule:?}");
+        assert_eq!(page.kept, ["{t}a1027", "{t}a2000"], "{rule:?}");
         assert_eq!(pages.try_next().await.unwrap(), None);
         assert_eq!(names(&keys).await, ["{t}a0000", "{t}a1027", "{t}a2000", "{t}b"], "{rule:?}");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_step_can_be_repeated_also_after_a_split_and_keeps_what_was_written_before_it() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let client = cluster.client("us").await;
+    let mut kv = KvServiceClient::new(channel(&cluster.nodes[0]).await);
+    let all: Vec<String> = (0..12).map(|number| format!("a{number:02}")).collect();
+    let mut steps = Vec::new();
+    for rule in [Rule::Lww, Rule::Siblings, Rule::Set, Rule::Json] {
+        let keys = create(&client, rule).await;
+        write_all(&keys, rule, &all, b'1').await;
+        let first = pb::DeletePrefixRequest {
+            namespace: keys.name().to_owned(),
+            prefix: "a".into(),
+            list_keys: true,
+            ..Default::default()
+        };
+        let page_token = kv.delete_prefix(first.clone()).await.unwrap().into_inner().page_token;
+        write_all(&keys, rule, &["a03"], b'2').await;
+        steps.push((keys, pb::DeletePrefixRequest { page_token, ..first }));
+    }
+    cluster.split(2).await;
+
+    for (keys, step) in steps {
+        for (wrong, expected) in [
+            (pb::DeletePrefixRequest { prefix: "b".into(), ..step.clone() }, "PAGE_TOKEN_MISMATCH"),
+            (pb::DeletePrefixRequest { dry_run: true, ..step.clone() }, "PAGE_TOKEN_MISMATCH"),
+            (
+                pb::DeletePrefixRequest { page_token: "?".into(), ..step.clone() },
+                "PAGE_TOKEN_INVALID",
+            ),
+            (pb::DeletePrefixRequest { prefix: "".into(), ..step.clone() }, "REQUEST_INVALID"),
+            (pb::DeletePrefixRequest { all: true, ..step.clone() }, "REQUEST_INVALID"),
+        ] {
+            assert_eq!(reason(&kv.delete_prefix(wrong).await.unwrap_err()), expected);
+        }
+        assert_eq!(names(&keys).await, all);
+        for _ in 0..2 {
+            let done = kv.delete_prefix(step.clone()).await.unwrap().into_inner();
+            assert_eq!((done.deleted, done.kept_keys), (11, vec!["a03".into()]), "{}", keys.name());
+            assert_eq!((done.last_key, done.page_token), ("a11".into(), "".into()));
+            assert_eq!(names(&keys).await, ["a03"]);
+        }
     }
     cluster.stop().await;
 }

@@ -65,7 +65,8 @@ impl Calls {
                 bytes.resize(9 + (length >> 8) as usize, 0);
                 from_caller.read_exact(&mut bytes[4..]).await?;
                 let votes = VotesRequest::decode(bytes.get(14..).unwrap_or_default());
-                let asks = votes.is_ok_and(|it| it.questions.iter().any(|it| it.reader.is_some()));
+                let asks = votes
+                    .is_ok_and(|votes| votes.questions.iter().any(|asked| asked.reader.is_some()));
                 self.read_indexes.fetch_add(asks.into(), Ordering::Relaxed);
             }
         };
@@ -104,7 +105,7 @@ async fn scan(node: &TestNode, request: pb::ScanRequest) -> (Vec<String>, f64) {
         KvServiceClient::new(channel(node).await).scan(request).await.unwrap().into_inner();
     while let Some(response) = responses.message().await.unwrap() {
         keys.extend(
-            response.results.iter().map(|it| String::from_utf8_lossy(&it.key).into_owned()),
+            response.results.iter().map(|result| String::from_utf8_lossy(&result.key).into_owned()),
         );
     }
     (keys, read().await - before)

@@ -775,6 +775,13 @@ impl KvService for Node {
         Err(Status::unimplemented("this node has no Touch"))
     }
 
+    async fn delete_prefix(
+        &self,
+        _: Request<v1::DeletePrefixRequest>,
+    ) -> Result<Response<v1::DeletePrefixResponse>, Status> {
+        Err(Status::unimplemented("this node has no DeletePrefix"))
+    }
+
     async fn await_replication(
         &self,
         request: Request<v1::AwaitReplicationRequest>,

@@ -29,6 +29,7 @@ const (
 	KvService_Mutate_FullMethodName           = "/tombolo.v1.KvService/Mutate"
 	KvService_Commit_FullMethodName           = "/tombolo.v1.KvService/Commit"
 	KvService_Touch_FullMethodName            = "/tombolo.v1.KvService/Touch"
+	KvService_DeletePrefix_FullMethodName     = "/tombolo.v1.KvService/DeletePrefix"
 	KvService_AwaitReplication_FullMethodName = "/tombolo.v1.KvService/AwaitReplication"
 	KvService_JoinSessions_FullMethodName     = "/tombolo.v1.KvService/JoinSessions"
 	KvService_Multiplex_FullMethodName        = "/tombolo.v1.KvService/Multiplex"
@@ -61,6 +62,10 @@ type KvServiceClient interface {
 	// Gives a value or a counter a new time to live. It never overwrites a write or undoes a deletion in this region.
 	// Needs grants to read and write the key. It has no request id, because a repeat does no harm.
 	Touch(ctx context.Context, in *TouchRequest, opts ...grpc.CallOption) (*TouchResponse, error)
+	// Takes one step of deleting the keys with a prefix. Repeat the call with each `page_token` until that is empty. The first
+	// step only finds keys, and later writes survive. Needs grants to read and write the keys. A step that fails may have
+	// deleted some keys, and can be repeated. From release 0.7 on.
+	DeletePrefix(ctx context.Context, in *DeletePrefixRequest, opts ...grpc.CallOption) (*DeletePrefixResponse, error)
 	// Waits until other regions have applied the writes of one namespace that a session token covers.
 	// Otherwise fails with DEADLINE_EXCEEDED, reason REPLICATION_PENDING, and the regions that lack some.
 	AwaitReplication(ctx context.Context, in *AwaitReplicationRequest, opts ...grpc.CallOption) (*AwaitReplicationResponse, error)
@@ -207,6 +212,15 @@ func (c *kvServiceClient) Touch(ctx context.Context, in *TouchRequest, opts ...g
 	return out, nil
 }
 
+func (c *kvServiceClient) DeletePrefix(ctx context.Context, in *DeletePrefixRequest, opts ...grpc.CallOption) (*DeletePrefixResponse, error) {
+	out := new(DeletePrefixResponse)
+	err := c.cc.Invoke(ctx, KvService_DeletePrefix_FullMethodName, in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *kvServiceClient) AwaitReplication(ctx context.Context, in *AwaitReplicationRequest, opts ...grpc.CallOption) (*AwaitReplicationResponse, error) {
 	out := new(AwaitReplicationResponse)
 	err := c.cc.Invoke(ctx, KvService_AwaitReplication_FullMethodName, in, out, opts...)
@@ -283,6 +297,10 @@ type KvServiceServer interface {
 	// Gives a value or a counter a new time to live. It never overwrites a write or undoes a deletion in this region.
 	// Needs grants to read and write the key. It has no request id, because a repeat does no harm.
 	Touch(context.Context, *TouchRequest) (*TouchResponse, error)
+	// Takes one step of deleting the keys with a prefix. Repeat the call with each `page_token` until that is empty. The first
+	// step only finds keys, and later writes survive. Needs grants to read and write the keys. A step that fails may have
+	// deleted some keys, and can be repeated. From release 0.7 on.
+	DeletePrefix(context.Context, *DeletePrefixRequest) (*DeletePrefixResponse, error)
 	// Waits until other regions have applied the writes of one namespace that a session token covers.
 	// Otherwise fails with DEADLINE_EXCEEDED, reason REPLICATION_PENDING, and the regions that lack some.
 	AwaitReplication(context.Context, *AwaitReplicationRequest) (*AwaitReplicationResponse, error)
@@ -325,6 +343,9 @@ func (UnimplementedKvServiceServer) Commit(context.Context, *CommitRequest) (*Co
 }
 func (UnimplementedKvServiceServer) Touch(context.Context, *TouchRequest) (*TouchResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method Touch not implemented")
+}
+func (UnimplementedKvServiceServer) DeletePrefix(context.Context, *DeletePrefixRequest) (*DeletePrefixResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method DeletePrefix not implemented")
 }
 func (UnimplementedKvServiceServer) AwaitReplication(context.Context, *AwaitReplicationRequest) (*AwaitReplicationResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method AwaitReplication not implemented")
@@ -516,6 +537,24 @@ func _KvService_Touch_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _KvService_DeletePrefix_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeletePrefixRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KvServiceServer).DeletePrefix(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KvService_DeletePrefix_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KvServiceServer).DeletePrefix(ctx, req.(*DeletePrefixRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _KvService_AwaitReplication_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(AwaitReplicationRequest)
 	if err := dec(in); err != nil {
@@ -612,6 +651,10 @@ var KvService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Touch",
 			Handler:    _KvService_Touch_Handler,
+		},
+		{
+			MethodName: "DeletePrefix",
+			Handler:    _KvService_DeletePrefix_Handler,
 		},
 		{
 			MethodName: "AwaitReplication",

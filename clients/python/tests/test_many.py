@@ -43,9 +43,16 @@ def test_every_write_that_was_not_sent_is_reported(db, connect, mode):
 
 @pytest.mark.parametrize("rule", ["lww", "siblings", "json"])
 def test_a_deletion_by_prefix_keeps_what_is_written_after_its_scan(demo, connect, key, rule, monkeypatch):
-    keys, commits = connect("sync", regions=demo.regions).create_namespace(key, rule), delete_prefix._commits
+    keys = connect("sync", regions=demo.regions).create_namespace(key, rule)
+    call = delete_prefix.call
     keys.put_many({"{a}1": "1", "{a}2": "2", "{a}3": "3"})
-    monkeypatch.setattr(delete_prefix, "_commits", lambda *page: keys.put("{a}2", "4") and commits(*page))
+
+    def write_first(trip, method, request, **options):
+        if request.page_token:
+            keys.put("{a}2", "4")
+        return call(trip, method, request, **options)
+
+    monkeypatch.setattr(delete_prefix, "call", write_first)
 
     assert keys.delete_all() == tombolo.Deletion(2, 1)
     assert [entry.value for entry in keys.scan()] == [b"4"]
@@ -63,8 +70,7 @@ def test_only_commits_of_independent_writes_are_marked_as_batches(demo, connect,
     keys.commit(tombolo.Batch().put("{a}1", "1").put("{a}2", "2"))
     assert marks == [False]
     keys.put_many({"{a}3": "3", "{a}4": "4"})
-    assert keys.delete_all() == tombolo.Deletion(4, 0)
-    assert marks == [False, True, True]
+    assert marks == [False, True]
 
 
 @pytest.mark.parametrize("rule", ["lww", "siblings", "json", "counter"])

@@ -47,17 +47,11 @@ def request_ids(*regions, method="Put"):
     return [(call.request.request_id.client, call.request.request_id.number) for call in calls]
 
 
-@pytest.mark.parametrize("deletes", [False, True])
-def test_a_commit_whose_shard_has_split_is_sent_to_each_child(us, db, deletes):
+def test_a_commit_whose_shard_has_split_is_sent_to_each_child(us, db):
     children = [[key for key in (b"k%d" % it for it in range(10, 50)) if shard_of(key, 4) == at] for at in (0, 1)]
     keys = sorted(children[0] + children[1])
     us.script["Commit"] = [Failure("FAILED_PRECONDITION", "CROSS_SHARD_BATCH"), {"committed": True}]
-    if deletes:
-        versions = [{"dot": {"region": 1, "incarnation": 1, "seq": 1}}]
-        us.script["Scan"] = [[{"results": [{"key": key, "versions": versions} for key in keys]}], [{}]]
-        assert db.delete_prefix("k").deleted == len(keys)
-    else:
-        db.put_many(dict.fromkeys(keys, "v"))
+    db.put_many(dict.fromkeys(keys, "v"))
     first, *others = [[write.key for write in call.request.writes] for call in us.received["Commit"]]
     assert (first, sorted(others)) == (keys, sorted(children))
 
@@ -160,11 +154,11 @@ def test_only_a_transaction_that_writes_has_an_unknown_outcome(us, connect, writ
     assert (first, len(us.received["BatchGet"])) == (second, 1)
 
 
-def test_only_a_deletion_within_a_tag_accepts_a_cached_rule(us, db):
-    us.script["Scan"] = [[{}]]
-    for prefix in ("u7/", "{u7", "{u7}/"):
-        db.delete_prefix(prefix)
-    assert [call.request.local for call in us.received["GetNamespace"]] == [False, False, True]
+def test_a_deletion_by_prefix_repeats_a_step_and_adds_up_the_steps(us, db):
+    steps = [{"page_token": b"1"}, UNKNOWN, {"deleted": 2, "kept": 1, "page_token": b"2"}, {"deleted": 3}]
+    us.script["DeletePrefix"] = steps
+    assert db.delete_prefix("k") == tombolo.Deletion(5, 1)
+    assert [call.request.page_token for call in us.received["DeletePrefix"]] == [b"", b"1", b"1", b"2"]
 
 
 def test_a_lock_is_not_acquired_by_a_slow_confirmation(us, connect, mode):

@@ -9,7 +9,7 @@ import { type Bytes, toBuffer } from './wire.js';
 /** A value to put: bytes, or an object or array that is stored as JSON. */
 export type Data = Bytes | object;
 
-const FLAGS = new Set(['allowIncomplete', 'force', 'ifAbsent', 'ifPresent', 'keysOnly', 'reverse', 'snapshot']);
+const FLAGS = new Set(['allowIncomplete', 'dryRun', 'force', 'ifAbsent', 'ifPresent', 'keysOnly', 'reverse', 'snapshot']);
 
 /** Unlike `instanceof`, it works across realms, as under Jest. */
 export function kindOf(value: unknown): string {

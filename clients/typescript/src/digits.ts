@@ -15,14 +15,17 @@ interface Parent {
 const PLACEHOLDER = randomUUID();
 const PLACED = new RegExp(`"${PLACEHOLDER}([^"]+)"`, 'g');
 const MAY_ROUND = /[\d.]{16}|\d[eE][+-]?\d{3}/;
+const LONG_TOKEN = /[\d.eE+-]{16,}/g;
+const LONG_EXPONENT = /\d[eE][+-]?\d{3}/;
 const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 
 export function parseJson(text: string): unknown {
   // It also refuses what the placeholders would make valid.
   const plain: unknown = JSON.parse(text);
-  if (!MAY_ROUND.test(text)) return plain;
+  const isExact = (token: string): boolean => String(Number(token)) === token;
+  if (!MAY_ROUND.test(text) || (!LONG_EXPONENT.test(text) && text.match(LONG_TOKEN)?.every(isExact))) return plain;
   const marked = text.replace(STRING_OR_NUMBER, (token) => {
-    const changes = !token.startsWith('"') && MAY_ROUND.test(token) && String(Number(token)) !== token;
+    const changes = !token.startsWith('"') && MAY_ROUND.test(token) && !isExact(token);
     return changes ? `"${PLACEHOLDER}${token}"` : token;
   });
   if (marked === text) return plain;

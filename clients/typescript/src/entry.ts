@@ -7,6 +7,7 @@ import * as wire from './wire.js';
 /** A value. Each accessor is for one type, and throws `TYPE_MISMATCH` for the others. */
 export class Value {
   readonly #content: () => wire.Value | undefined;
+  #byName: Map<string, Value> | undefined;
 
   /** @internal */
   constructor(content: () => wire.Value | undefined) {
@@ -22,7 +23,7 @@ export class Value {
   }
 
   get text(): string {
-    return this.bytes.toString();
+    return this.#content()?.data ?? this.bytes.toString();
   }
 
   json(): unknown {
@@ -53,7 +54,9 @@ export class Value {
   }
 
   field(name: string): Value | undefined {
-    return this.fields.find(([other]) => other === name)?.[1];
+    // Of two fields with one name, the first counts.
+    this.#byName ??= new Map(this.fields.reverse());
+    return this.#byName.get(name);
   }
 
   #expect<T>(type: string, pick: (value: wire.Value) => T | undefined): T {
@@ -106,7 +109,7 @@ export class Entry extends Value {
       throw refused('CONFLICT', `key \`${this.key}\` has several concurrent values; they are in \`versions\``);
     });
     this.keyBytes = wire.decode(key, keyBase64);
-    this.key = this.keyBytes.toString();
+    this.key = key ?? this.keyBytes.toString();
     this.exists = versions.length > 0 && !merged?.deleted;
     this.versions = versions.map((it) => new Version(it));
     this.context = wire.urlSafe(context);

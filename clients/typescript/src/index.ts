@@ -7,11 +7,13 @@ export type { Check, Commit, CommitResult, Operation, Write, WriteResult } from 
 export { Entry, Value, Version } from './entry.js';
 export { type Outcome, TomboloError } from './error.js';
 export { Mirror, type MirrorEvents, type MirrorOptions } from './mirror.js';
-export { type Hits, Namespace, type Page, type QueryPage } from './namespace.js';
+export { type Deletion, type Hits, Namespace, type Page, type QueryPage } from './namespace.js';
 export type { ConnectOptions, RegionOptions, RegionsOptions } from './nodes.js';
 export type {
   CommitOptions,
   Consistency,
+  CountOptions,
+  DeletePrefixOptions,
   ExpiringWriteOptions,
   ReadOptions,
   ReplicationOptions,

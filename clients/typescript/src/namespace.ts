@@ -10,9 +10,10 @@ import { isTransient } from './failure.js';
 import { Mirror, type MirrorOptions } from './mirror.js';
 import type { Query } from './nodes.js';
 import type { CommitOptions, Consistency, ExpiringWriteOptions, ReadOptions, ReplicationOptions } from './options.js';
+import type { CountOptions, DeletePrefixOptions } from './options.js';
 import { expectOptions, type ScanOptions, type TouchOptions, type WriteOptions } from './options.js';
 import { encodeIndexChange, encodeQuery, type Index, type IndexStatus, type LeftOutKeys, type QueryOptions } from './query.js';
-import { newRequestId, requestIdOf } from './request-id.js';
+import { encodeRequestId, newRequestId, requestIdOf } from './request-id.js';
 import type { Session } from './session.js';
 import { type Attempt, type Store, transact, type Transaction } from './transaction.js';
 import type { Purpose } from './trip.js';
@@ -38,9 +39,17 @@ export interface Hits extends AsyncGenerator<Entry, void> {
   readonly incomplete: boolean;
 }
 
+/** The numbers of keys that `deletePrefix` has found. */
+export interface Deletion {
+  deleted: number;
+  /** These still have a value, because it was written after the deletion had begun. */
+  kept: number;
+}
+
 type Paging = Pick<ScanOptions, 'after' | 'limit' | 'reverse' | 'keysOnly'>;
 
 const SCAN_PAGE_KEYS = 1000;
+const COUNT_PAGE_KEYS = 100_000;
 
 function encodePaging({ after, limit = 100, reverse, keysOnly }: Paging): Query {
   if (!Number.isSafeInteger(limit) || limit < 1) throw invalid(`\`limit\` must be a positive integer, not ${limit}`);
@@ -229,6 +238,43 @@ export class Namespace {
   /** All entries of a range. It reads page by page, and the timeout is for each page. */
   scan(options: ScanOptions = {}): AsyncGenerator<Entry, void> {
     return allPages(options, 'scan', (part) => this.page({ ...options, ...part }));
+  }
+
+  /** The number of keys in a range. It counts page by page, and the timeout is for each page. */
+  async count(options: CountOptions = {}): Promise<number> {
+    expectOptions(options, 'count');
+    const query = { ...wire.encodeRange(options), consistency: encodeConsistency(options.consistency), countOnly: true, limit: COUNT_PAGE_KEYS };
+    const purpose = this.#toRead(options.prefix ?? '', options);
+    let total = 0;
+    let pageToken: string | undefined;
+    do {
+      const reply = await this.#call<wire.ScanResponse>('', { query: { ...query, pageToken }, purpose }, options);
+      total += Number(reply.count);
+      pageToken = wire.urlSafe(reply.pageToken);
+    } while (pageToken);
+    return total;
+  }
+
+  /**
+   * Deletes the values that the keys with a prefix have at its start, so concurrent writes survive. It is not atomic, and
+   * can be repeated after an error. The timeout is for each step.
+   */
+  async deletePrefix(prefix: Bytes, options: DeletePrefixOptions = {}): Promise<Deletion> {
+    expectOptions(options, 'deletePrefix');
+    const { dryRun } = options;
+    const body = { prefixBase64: base64(prefix, 'prefix'), dryRun, clientNumber: encodeRequestId(newRequestId()).client };
+    if (!body.prefixBase64) throw invalid('the prefix is empty, which would delete all keys');
+    const total = { deleted: 0, kept: 0 };
+    let step: Omit<Call, 'path'> = { body, purpose: { key: prefix } };
+    for (;;) {
+      const reply: wire.DeletePrefixResponse = await this.#call(':deletePrefix', step, options);
+      total.deleted += reply.deleted;
+      total.kept += reply.kept;
+      if (!reply.pageToken) return total;
+      const key = wire.decode(reply.nextKey, reply.nextKeyBase64);
+      const next = { ...body, pageToken: reply.pageToken };
+      step = dryRun ? { body: next, purpose: { key } } : { body: next, write: {}, purpose: { key, write: 'plain' } };
+    }
   }
 
   /** One page of a query. */

@@ -58,6 +58,13 @@ export interface TouchOptions extends ReplicationOptions {
   force?: boolean | undefined;
 }
 
+export interface CountOptions extends Omit<ReadOptions, 'keysOnly'>, Range {}
+
+export interface DeletePrefixOptions extends CallOptions {
+  /** Only counts the keys that would be deleted. */
+  dryRun?: boolean | undefined;
+}
+
 /** A program may pass one object with these to all its calls. */
 const COMMON = ['timeout', 'signal', 'consistency', 'ackRegions'];
 export const RANGE = ['prefix', 'start', 'end'];
@@ -69,6 +76,8 @@ const NAMES = {
   read: [...COMMON, 'keysOnly'],
   scan: [...COMMON, ...RANGE, 'keysOnly', 'reverse', 'limit', 'delimiter', 'after'],
   query: [...COMMON, 'equal', ...BOUNDS, 'tag', 'startAfter', 'allowIncomplete', 'keysOnly', 'reverse', 'limit', 'after'],
+  count: [...COMMON, ...RANGE],
+  deletePrefix: ['timeout', 'signal', 'dryRun'],
   index: COMMON,
   write: [...WRITE, 'ttl'],
   delete: WRITE,

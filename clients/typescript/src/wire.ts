@@ -49,6 +49,15 @@ export interface ScanResponse {
   results: KeyResult[];
   pageToken: string;
   incomplete?: boolean;
+  count?: string;
+}
+
+export interface DeletePrefixResponse {
+  deleted: number;
+  kept: number;
+  pageToken: string;
+  nextKey?: string;
+  nextKeyBase64?: string;
 }
 
 export interface CommitResponse {
@@ -107,7 +116,7 @@ export function decode(text: string | undefined, encoded: string | undefined): B
 
 /** A token of the server in the form that fits into a URL or a cookie. */
 export function urlSafe(token: string): string {
-  return Buffer.from(token, 'base64').toString('base64url');
+  return token.replaceAll('+', '-').replaceAll('/', '_').replaceAll('=', '');
 }
 
 export function duration(milliseconds: number, name: string): string {

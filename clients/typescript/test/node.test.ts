@@ -198,6 +198,18 @@ test('scans and pages continue from their tokens', async () => {
   );
 });
 
+test('the keys with a prefix are counted and deleted in several steps', async () => {
+  for (let hundred = 0; hundred < 11; hundred++) {
+    await keys.commit({ writes: Array.from({ length: 100 }, (_, number) => ({ key: `many/${hundred}/${number}`, put: 'v' })) });
+  }
+  await keys.put('many', 'outside');
+  await assert.rejects(keys.deletePrefix(''), /prefix is empty/);
+  assert.deepEqual(await keys.deletePrefix('many/', { dryRun: true }), { deleted: 1100, kept: 0 });
+  assert.equal(await keys.count({ prefix: 'many' }), 1101);
+  assert.deepEqual(await keys.deletePrefix('many/'), { deleted: 1100, kept: 0 });
+  assert.equal(await keys.count({ prefix: 'many' }), 1);
+});
+
 test('a touch extends a value, and revives none', async () => {
   await keys.put('login', 'ada', { ttl: 3600_000 });
   assert.equal(await keys.touch('login', 9 * 3600_000), true);

@@ -220,17 +220,6 @@ async fn only_a_transaction_that_writes_has_an_unknown_outcome() {
 }
 
 #[tokio::test]
-async fn only_a_deletion_within_a_tag_accepts_a_cached_rule() {
-    let region = Region::start(1).await;
-    let client = connect(&region).await;
-    client.admin().create_namespace("carts", proto::Rule::Lww).await.expect("created");
-    for (prefix, cached) in [("u7/", 0), ("{u7", 0), ("{u7}/", 1)] {
-        client.namespace("carts").delete_prefix(prefix).await.expect("nothing to delete");
-        assert_eq!(region.state.lock().local_definitions, cached, "{prefix}");
-    }
-}
-
-#[tokio::test]
 async fn writes_never_share_a_request_id() {
     let region = Region::start(1).await;
     let client = connect(&region).await;

@@ -247,6 +247,9 @@ impl Transport {
         if let Some((vote, index)) = answer.vote.zip(answer.read_index) {
             return Ok(Some(ReadBarrier { index, term: vote.term }));
         }
+        if answer.refuses_read || answer.vote.is_none() {
+            return Ok(None);
+        }
         // A leader of release 0.6 answers only this call.
         let committed = self.ask_leader(node, shard).await.ok().and_then(|reply| reply.committed);
         Ok(committed.map(|at| ReadBarrier { index: at.index, term: at.term }))

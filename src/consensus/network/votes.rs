@@ -88,6 +88,7 @@ pub(crate) fn respond(
                 let Some(group) = group else {
                     return pb::VoteAnswer { number, ..Default::default() };
                 };
+                let is_read = reader.is_some();
                 let barrier = match reader {
                     Some(vote) => group.read_barrier_for(from, vote_from_wire(vote)).await,
                     None => None,
@@ -95,7 +96,8 @@ pub(crate) fn respond(
                 let vote = group.replica().newest_vote();
                 let barrier = barrier.filter(|barrier| barrier.term == vote.leader_id.term);
                 let read_index = barrier.map(|barrier| barrier.index);
-                pb::VoteAnswer { number, vote: Some(vote_to_wire(&vote)), read_index }
+                let refuses_read = is_read && read_index.is_none();
+                pb::VoteAnswer { number, vote: Some(vote_to_wire(&vote)), read_index, refuses_read }
             };
             answer.boxed()
         };

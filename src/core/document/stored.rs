@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{Document, OBJECT};
 use crate::{
-    element::{Element, Kind, Part},
+    element::{Kind, kind_prefix, place_of},
     hlc::HybridTime,
     id::Dot,
     record::{Content, DroppedSibling, Record, Sibling},
@@ -15,12 +15,12 @@ use crate::{
 
 /// The key of the record of a node.
 pub fn node_key(key: &Bytes, path: &[Bytes]) -> Bytes {
-    Element { key: key.clone(), path: path.to_vec(), part: Part::Whole(Kind::Register) }.to_key()
+    kind_prefix(key, path, Kind::Register).into()
 }
 
 /// Whether this is the key of the record of a root, with which every write of a document ends.
 pub fn is_root(key: &[u8]) -> bool {
-    Element::from_key(key).is_some_and(|element| element.path.is_empty())
+    place_of(key).is_some_and(|(path, _)| path.is_empty())
 }
 
 /// The value that readers see if a node is in its document: an assigned one, or else the restated one
@@ -132,11 +132,7 @@ impl Nodes {
 
     /// Adds a record with its key.
     pub fn add(&mut self, key: &[u8], record: &Record) {
-        let (Some(Element { path, .. }), Some((held, value))) =
-            (Element::from_key(key), shown(record))
-        else {
-            return;
-        };
+        let Some(((path, _), (held, value))) = place_of(key).zip(shown(record)) else { return };
         self.whole.take();
         if held.content.is_restated() {
             self.restated.insert(path, (value.clone(), is_removed(record)));
@@ -175,9 +171,12 @@ impl Nodes {
         whole
     }
 
-    /// The nodes that have a value in the store, whether readers see it or not.
-    pub(crate) fn stored_paths(&self) -> impl Iterator<Item = &[Bytes]> {
-        self.assigned.paths().chain(self.restated.keys().map(Vec::as_slice))
+    /// The nodes that have a value in the store, whether readers see it or not, and that `after` lacks.
+    pub(crate) fn paths_missing_in(&self, after: &Document) -> Vec<&[Bytes]> {
+        let mut paths = self.assigned.paths_unlike(after);
+        paths.extend(self.restated.keys().map(Vec::as_slice));
+        paths.retain(|path| after.node(path).is_none());
+        paths
     }
 
     fn has_expired(&self) -> bool {

@@ -37,6 +37,7 @@ pub(super) fn mutate<S: ShardState>(
     let refused = |refusal| Ok(Err(MutationError::Document(refusal)));
     let (held, now) = (records_of(plan, key)?, plan.time());
     let nodes = Nodes::of(&held).at_time(now);
+    let has_removals = held.iter().any(|(_, record)| is_removed(record));
     let mut records: BTreeMap<Bytes, Record> = held.into_iter().collect();
     let mut take = |plan: &Plan<'_, S>, path: &[Bytes]| {
         let key = node_key(key, path);
@@ -68,7 +69,8 @@ pub(super) fn mutate<S: ShardState>(
     let is_whole = edit.is_some_and(|edit| edit.restates && edit.mode == Mode::Put)
         || root.siblings().iter().any(|held| held.content.expire() != deadline);
     let written = written_paths(&nodes, &after, edit);
-    for path in after.paths().filter(|path| !path.is_empty() && !written.contains(path)) {
+    let restated = after.paths().take_while(|_| is_whole || has_removals);
+    for path in restated.filter(|path| !path.is_empty() && !written.contains(path)) {
         let (key, record) = take(plan, path)?;
         // A removal that no longer counts must not count again after the next merge.
         if is_whole || is_removed(&record) {
@@ -185,16 +187,16 @@ fn has_seen(context: &VersionVector, record: &Record) -> bool {
 fn written_paths<'a>(
     nodes: &'a Nodes,
     after: &'a Document,
-    edit: Option<&Edit>,
+    edit: Option<&'a Edit>,
 ) -> BTreeSet<&'a [Bytes]> {
-    let before = nodes.document();
-    let is_gone = |path: &&[Bytes]| !path.is_empty() && after.node(path).is_none();
-    let is_assigned = |path: &&[Bytes]| {
-        before.node(path) != after.node(path) || edit.is_some_and(|edit| edit.names_value(path))
-    };
+    let mut assigned = after.paths_unlike(nodes.document());
+    if let Some(edit) = edit {
+        let is_named = |path: &&[Bytes]| edit.names_value(path) && after.node(path).is_some();
+        assigned.extend(edit.document.paths().filter(is_named));
+    }
     let with_parents = |path: &'a [Bytes]| (1..=path.len()).map(move |depth| &path[..depth]);
-    let assigned = after.paths().filter(is_assigned).flat_map(with_parents);
-    nodes.stored_paths().filter(is_gone).chain(assigned).collect()
+    let gone = nodes.paths_missing_in(after).into_iter().filter(|path| !path.is_empty());
+    gone.chain(assigned.into_iter().flat_map(with_parents)).collect()
 }
 
 /// Writes a copy of the value that readers see.

@@ -62,6 +62,8 @@ pub(super) struct Plan<'a, S: ShardState> {
     pub(super) search_budget: SearchBudget,
     /// False if the same writes have passed the search before, and their keys were locked since.
     pub(super) searches_log: bool,
+    /// What a deletion has read before it found too many elements.
+    pub(super) first_part: Option<Vec<(Bytes, Record)>>,
 }
 
 /// The siblings that a write removes.
@@ -100,6 +102,7 @@ impl<'a, S: ShardState> Plan<'a, S> {
             shortfall: None,
             search_budget: SearchBudget::FULL,
             searches_log: true,
+            first_part: None,
         }
     }
 

@@ -362,11 +362,16 @@ type Elements = Vec<(Bytes, Record)>;
 
 /// `None` if there are too many.
 fn elements_to_clear<S: ShardState>(
-    plan: &Plan<'_, S>,
+    plan: &mut Plan<'_, S>,
     mutation: &Mutation,
 ) -> Result<Option<Elements>, S::Error> {
     if plan.extent() != Extent::Normal {
-        return large::first_part(plan, mutation).map(|it| it.is_last.then_some(it.elements));
+        let part = large::first_part(plan, mutation)?;
+        if part.is_last {
+            return Ok(Some(part.elements));
+        }
+        plan.first_part = Some(part.elements);
+        return Ok(None);
     }
     let prefix = element::prefix(&mutation.key, &mutation.path);
     let end = element::prefix_end(&prefix);

@@ -16,7 +16,6 @@ use super::{
     write_obstacle,
 };
 use crate::{
-    bounded::Shortfall,
     command::{
         Answer, Condition, Extent, FailedCheck, Operation, Rejection, RequestResult, Write,
         WriteOutcome, WriteResult,
@@ -56,16 +55,11 @@ pub(super) fn execute<S: ShardState>(
     let (first, mut outcome) = if failed.is_empty() {
         match write_all(state, write, request)? {
             Ok(executed) => executed,
-            Err(shortfall) => return Ok(Err(Rejection::LacksRights(shortfall))),
+            Err(rejection) => return Ok(Err(rejection)),
         }
     } else {
         (None, WriteOutcome::ChecksFailed(failed))
     };
-    if matches!(outcome, WriteOutcome::MutationRejected(it) if it.error == MutationError::TooManyElements)
-        && typed::large::delete_part(state, write)?
-    {
-        return Ok(Err(Rejection::Unfinished));
-    }
     if let Some(RequestKey { id, fingerprint }) = request.filter(|_| !document::is_stale(&outcome))
     {
         // Also if it was rejected: a duplicate that is still in flight must not succeed.
@@ -258,17 +252,26 @@ fn write_all<S: ShardState>(
     state: &mut S,
     write: &Write,
     request: Option<RequestKey>,
-) -> Result<Result<Executed, Shortfall>, S::Error> {
+) -> Result<Result<Executed, Rejection>, S::Error> {
     let mut plan = Plan::of_write(&*state, write, request);
     if let Some(results) = typed::bounded::earlier_results(&plan, &write.mutations)? {
         return Ok(Ok((None, WriteOutcome::Written(results))));
     }
     let mut results = match plan_all(&*state, write, &mut plan)? {
         Ok(results) => results,
-        Err(rejected) => return Ok(Ok((None, WriteOutcome::MutationRejected(rejected)))),
+        Err(rejected) => {
+            let part = plan.first_part.take();
+            drop(plan);
+            if rejected.error == MutationError::TooManyElements
+                && typed::large::delete_part(state, write, part)?
+            {
+                return Ok(Err(Rejection::Unfinished));
+            }
+            return Ok(Ok((None, WriteOutcome::MutationRejected(rejected))));
+        }
     };
     if let Some(shortfall) = plan.take_shortfall() {
-        return Ok(Err(shortfall));
+        return Ok(Err(Rejection::LacksRights(shortfall)));
     }
     let planned = plan.finish();
     let first = execute_plan(state, write, planned, &mut results);

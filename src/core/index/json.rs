@@ -12,12 +12,15 @@ use super::{EntryFormat, Scalar};
 /// The name of a member, with its quotes and escapes, and its value. An element of an array has an empty name.
 type Child<'a> = (&'a [u8], &'a [u8]);
 
+/// A [`Child`] with its name unquoted.
+type NamedChild<'a> = (Cow<'a, [u8]>, &'a [u8]);
+
 /// A text that is valid JSON.
 #[derive(Debug)]
 pub struct Json<'a> {
     text: &'a [u8],
-    /// Of the objects and arrays that were entered, by their addresses.
-    children: RefCell<BTreeMap<usize, Vec<Child<'a>>>>,
+    /// Of the objects and arrays that were entered, by their addresses. Members are sorted by their names.
+    children: RefCell<BTreeMap<usize, Vec<NamedChild<'a>>>>,
 }
 
 impl<'a> Json<'a> {
@@ -31,8 +34,7 @@ impl<'a> Json<'a> {
     pub(super) fn find(&self, pointer: &str) -> Option<&'a [u8]> {
         let mut known = self.children.borrow_mut();
         pointer.split('/').skip(1).try_fold(self.text, |parent, token| {
-            let all =
-                known.entry(parent.as_ptr().addr()).or_insert_with(|| children(parent).collect());
+            let all = known.entry(parent.as_ptr().addr()).or_insert_with(|| named_children(parent));
             let child = if parent.starts_with(b"[") {
                 all.get(token.parse().ok().filter(|number: &usize| number.to_string() == token)?)
             } else {
@@ -40,13 +42,24 @@ impl<'a> Json<'a> {
                     true => Cow::Owned(token.replace("~1", "/").replace("~0", "~")),
                     false => Cow::Borrowed(token),
                 };
-                all.iter().rfind(|(quoted, _)| {
-                    unquote(quoted, EntryFormat::Fifth).as_deref() == Some(name.as_bytes())
-                })
+                let end = all.partition_point(|(other, _)| other[..] <= *name.as_bytes());
+                all[..end].last().filter(|(other, _)| other[..] == *name.as_bytes())
             };
             child.map(|&(_, value)| value)
         })
     }
+}
+
+/// No pointer can name a member with an unpaired surrogate.
+fn named_children(parent: &[u8]) -> Vec<NamedChild<'_>> {
+    let named = children(parent).filter_map(|(quoted, value)| match quoted {
+        [] => Some((Cow::default(), value)),
+        _ => Some((unquote(quoted, EntryFormat::Fifth)?, value)),
+    });
+    let mut all = Vec::from_iter(named);
+    // Stable, so elements and repeated names keep their order.
+    all.sort_by(|left, right| left.0.cmp(&right.0));
+    all
 }
 
 /// The members or elements of a valid value.

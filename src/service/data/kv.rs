@@ -1,6 +1,7 @@
 //! `KvService`: reads and writes of keys, and sessions.
 
 mod batch;
+mod delete_prefix;
 mod multiplex;
 mod read;
 pub mod scan;
@@ -176,6 +177,15 @@ impl KvService for KvApi {
         self.gateway.sample_keys(request.get_ref(), call);
         let read = move |get: pb::GetRequest| async move { self.get_key(&get, call).await }.boxed();
         Box::pin(self.values.touch(request.into_inner(), call, read)).await.map(Response::new)
+    }
+
+    async fn delete_prefix(
+        &self,
+        request: Request<pb::DeletePrefixRequest>,
+    ) -> Result<Response<pb::DeletePrefixResponse>, Status> {
+        let _memory = admit_write(self.gateway.memory(), request.get_ref())?;
+        let call = self.gateway.call_options(&request);
+        Box::pin(self.take_deletion_step(&request.into_inner(), call)).await.map(Response::new)
     }
 
     async fn await_replication(

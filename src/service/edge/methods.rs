@@ -237,6 +237,7 @@ methods! {
         Mutate Write Data write Leader(MutateRequest -> MutateResponse),
         Commit Write Data keys Leader(CommitRequest -> CommitResponse),
         Touch Write Data write,
+        DeletePrefix Write Data keys,
         AwaitReplication Read Never keys Leader(AwaitReplicationRequest -> AwaitReplicationResponse),
         JoinSessions Read Never caller,
         Multiplex Read Never caller,

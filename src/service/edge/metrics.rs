@@ -25,7 +25,7 @@ const DURATION_BUCKETS: [f64; 14] =
 
 /// The methods that read and write keys.
 pub const READS: &[&str] = &["Get", "BatchGet", "Scan", "Query"];
-pub const WRITES: &[&str] = &["Put", "Delete", "Mutate", "Commit", "Touch"];
+pub const WRITES: &[&str] = &["Put", "Delete", "Mutate", "Commit", "Touch", "DeletePrefix"];
 
 type Labels<const N: usize> = [(&'static str, &'static str); N];
 

@@ -43,6 +43,7 @@ use crate::{
     in_memory,
     layout::{Keys, Kind, Meta},
     pairs::{Batch, Key},
+    read::Chunks,
     shard::{ApplyState, Shard, View, encode_meta},
 };
 
@@ -364,17 +365,22 @@ impl ShardState for Run<'_> {
             .flat_map(|records| records.range::<[u8], _>((Bound::Included(from), Bound::Unbounded)))
             .take_while(|(key, _)| to.is_none_or(|to| key[..] < *to))
             .collect();
-        let mut found = BTreeMap::new();
+        let mut stored = Vec::new();
         if !self.has_erased(namespace) {
+            let mut chunks = Chunks::default();
             // The run may have removed as many of them as it has changed.
             let limit = limit.saturating_add(changed.len());
             let range = self.read_keys.borrow_mut().range(Kind::Record, namespace, from, to);
             self.shard.each_pair(range, limit, |key, value| {
-                let key = Bytes::copy_from_slice(self.shard.user_key(key)?);
-                found.insert(key, self.shard.decode_record(value)?);
+                let key = chunks.copy(self.shard.user_key(key)?);
+                stored.push((key, self.shard.record_from(chunks.copy(value))?));
                 Ok(())
             })?;
         }
+        if changed.is_empty() {
+            return Ok(stored);
+        }
+        let mut found = BTreeMap::from_iter(stored);
         for (key, changed) in changed {
             match changed.record.as_ref().filter(|record| !record.is_dead()) {
                 Some(record) => found.insert(key.clone(), record.clone()),

@@ -45,5 +45,6 @@ pub(crate) fn values(mut message: &[u8]) -> impl Iterator<Item = Option<(u32, Ra
 
 /// The value of the field with this number in an encoded message, if it is set and has the type `bytes`.
 pub fn bytes_in(message: &[u8], field: u32) -> Option<&[u8]> {
-    values(message).map_while(|it| it).filter(|it| it.0 == field).last()?.1.bytes
+    let valid = values(message).map_while(std::convert::identity);
+    valid.filter(|(number, _)| *number == field).last()?.1.bytes
 }

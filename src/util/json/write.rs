@@ -214,7 +214,7 @@ impl Field {
         let entry = |entry: Raw<'a>| {
             let values = values_in(entry.bytes())?;
             let [name, raw] =
-                [key, field].map(|it| it.values(&values).next_back().unwrap_or_default());
+                [key, field].map(|part| part.values(&values).next_back().unwrap_or_default());
             Ok((Scalar::of(&key.kind, name)?, Item { field, raw, style }))
         };
         self.values(all).map(entry).collect()

@@ -175,7 +175,8 @@ mod tests {
         let call = async |_| {
             let request = http::Request::new(Body::new("x".repeat(300)));
             let mut body = channel.clone().oneshot(request).await.unwrap().into_body();
-            let frame = std::future::poll_fn(|it| Pin::new(&mut body).poll_frame(it)).await;
+            let frame =
+                std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await;
             assert_eq!(frame.unwrap().unwrap().into_data().unwrap().len(), 300);
         };
         call(0).await;

@@ -52,6 +52,8 @@ bugs! {
     UnconfirmedLeaderRead: ISOLATED_LEADER,
     /// A follower serves reads without a read index from the leader.
     UnconfirmedFollowerRead: REGISTER,
+    /// A leader takes the vote in a follower's question for a majority, however many voters there are.
+    MinorityRead: "test a_follower_confirms_its_own_reads_only_if_it_makes_a_majority_with_the_leader",
     /// A follower serves reads before it has applied the leader's read index.
     UnawaitedIndex: "--workload register --nemesis leader-kill --secs 18",
     /// After a restart, a replica votes before the lease that it granted has expired.

@@ -83,6 +83,7 @@ async fn a_region_that_holds_nothing_refuses_every_request_without_its_key() {
         ("mutate", kv.mutate(add(&key, 1)).await.map(drop)),
         call!(kv.get(GetRequest { key: prefix(), session_token: token.clone() })),
         call!(kv.touch(TouchRequest { key: prefix() })),
+        call!(kv.delete_prefix(DeletePrefixRequest { prefix: prefix() })),
         call!(kv.batch_get(BatchGetRequest { keys: vec![prefix()] })),
         call!(kv.await_replication(AwaitReplicationRequest { session_token: token.clone() })),
         call!(watches.watch(WatchRequest { prefix: prefix() })),

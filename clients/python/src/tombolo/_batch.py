@@ -94,7 +94,6 @@ class Batch:
         self._checks: list[kv_pb2.Check] = []
         self._writes: list[kv_pb2.Write] = []
         # The writes share the commit only for speed, so `tombolo undo` may reverse each by itself.
-        self._is_independent = False
 
     def _check(self, key: Data, **condition: Any) -> Batch:
         self._checks.append(kv_pb2.Check(key=encode.data(key), **condition))

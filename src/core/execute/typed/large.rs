@@ -56,10 +56,11 @@ pub(super) fn first_part<S: ShardState>(
     }
 }
 
-/// Executes the first part of a write that has too many elements. Returns false if it must be atomic.
+/// Executes the first part of a write that has too many elements; it may have read that `part`. Returns false if it must be atomic.
 pub(in crate::execute) fn delete_part<S: ShardState>(
     state: &mut S,
     write: &Write,
+    part: Option<Vec<(Bytes, Record)>>,
 ) -> Result<bool, S::Error> {
     let [mutation @ Mutation { action: Action::Clear, .. }] = &write.mutations[..] else {
         return Ok(false);
@@ -71,9 +72,11 @@ pub(in crate::execute) fn delete_part<S: ShardState>(
         return Ok(false);
     }
     let mut plan = Plan::of_write(&*state, write, None);
-    let part = first_part(&plan, mutation)?;
-    let has_deleted =
-        delete_elements(&mut plan, part.elements, mutation.context.as_ref()).is_some();
+    let part = match part {
+        Some(part) => part,
+        None => first_part(&plan, mutation)?.elements,
+    };
+    let has_deleted = delete_elements(&mut plan, part, mutation.context.as_ref()).is_some();
     plan.finish().execute(state);
     Ok(has_deleted)
 }

@@ -31,7 +31,7 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::{
-    Record, Rule, ShardId, VersionVector,
+    HybridTime, Record, Rule, ShardId, VersionVector,
     document::Nodes,
     element::{self, Element},
     token::{SessionToken, TokenKey, encode_page},
@@ -95,6 +95,8 @@ struct Scan {
     is_throttled: bool,
     /// The whole range; `None` if it is empty.
     range: Option<ScanRange>,
+    /// Decides what has expired. It is read for each response, and after each read of pages.
+    now: HybridTime,
 }
 
 /// One shard's part of a scan.
@@ -145,6 +147,7 @@ impl Scan {
             memory,
             is_throttled: false,
             range: None,
+            now: HybridTime::ZERO,
             gateway: Arc::clone(&api.gateway),
             metrics: Arc::clone(api.admission.metrics()),
             namespace,
@@ -270,9 +273,15 @@ impl Scan {
             true => (COUNT_BYTES_MAX, COUNT_KEYS_MAX),
             false => (RESPONSE_BYTES_MAX, RESPONSE_KEYS_MAX),
         };
+        self.now = self.gateway.shards().clock().now();
         let mut results = Vec::new();
         let mut bytes = 0;
         let mut keys = 0;
+        if count_only && self.page_sizes.has_plain_keys && self.query.is_none() {
+            let last;
+            (keys, last) = self.count_records().await?;
+            results.extend(last.map(|key| pb::KeyResult { key, ..Default::default() }));
+        }
         while bytes < bytes_max && keys < keys_max && self.limit > 0 {
             let Some(result) = self.next_key().await? else { break };
             // All values may have expired since the page was read.
@@ -316,8 +325,27 @@ impl Scan {
     fn scope(&self) -> Scope<'_> {
         Scope {
             reported: Some(&self.snapshots.reported),
-            ..Scope::new(&self.gateway, self.namespace.id)
+            ..Scope::at(&self.gateway, self.namespace.id, self.now)
         }
+    }
+
+    /// Counts the keys of one response, if each is one record. Also returns the last one.
+    async fn count_records(&mut self) -> Result<(usize, Option<Bytes>), Status> {
+        let mut count = 0;
+        let mut last = None;
+        while count < COUNT_KEYS_MAX && self.limit > 0 {
+            self.fill().await?;
+            let first = self.first_shard().and_then(|shard| shard.page.pop_front());
+            let Some((key, record)) = first else { break };
+            if record.live_at(self.now).next().is_none() {
+                self.page_sizes.count_expired();
+                continue;
+            }
+            count += 1;
+            self.limit -= 1;
+            last = Some(key);
+        }
+        Ok((count, last))
     }
 
     /// The next key with its value.
@@ -340,11 +368,6 @@ impl Scan {
         self.fill().await?;
         let first = self.first_shard().and_then(|shard| shard.page.pop_front());
         let Some((key, record)) = first else { return Ok(None) };
-        if self.request.count_only {
-            let is_live = record.live_at(self.scope().now).next().is_some();
-            let versions = Vec::from_iter(is_live.then(pb::Version::default));
-            return Ok(Some(pb::KeyResult { key, versions, ..Default::default() }));
-        }
         let keys_only = self.request.keys_only;
         Ok(Some(self.scope().encode_key_result(&self.namespace, key, Some(&record), keys_only)))
     }
@@ -369,9 +392,9 @@ impl Scan {
 
     /// Assembles the next key's elements, and skips those above the limit.
     async fn next_typed(&mut self) -> Result<Option<TypedKey>, Status> {
-        let now = self.gateway.shards().clock().now();
         loop {
             self.fill().await?;
+            let now = self.now;
             let mut current = self.current.take();
             let Some(shard) = self.first_shard() else { return Ok(current) };
             let Some((record_key, record)) = shard.page.pop_front() else { return Ok(current) };
@@ -422,6 +445,7 @@ impl Scan {
             let limits = self.page_sizes.next(self.limit, buffer_bytes);
             let pages = Box::pin(self.snapshots.read(ranges, limits)).await?;
             self.set_pages(pages);
+            self.now = self.gateway.shards().clock().now();
         }
         Ok(())
     }
@@ -448,12 +472,7 @@ impl Scan {
 
 impl TypedKey {
     /// A value with its first element.
-    fn new(
-        element: Element,
-        record: &Record,
-        frontier: &VersionVector,
-        now: tombolo_core::HybridTime,
-    ) -> Self {
+    fn new(element: Element, record: &Record, frontier: &VersionVector, now: HybridTime) -> Self {
         let key = element.key.clone();
         let mut value = BoundedAssembly::new(0, ELEMENTS_DEFAULT).at_time(now);
         value.add(element, record);

@@ -42,13 +42,17 @@ pub(crate) struct Scope<'a> {
 
 impl<'a> Scope<'a> {
     pub(crate) fn new(gateway: &'a Gateway, namespace: NamespaceId) -> Self {
+        Self::at(gateway, namespace, gateway.shards().clock().now())
+    }
+
+    pub(crate) fn at(gateway: &'a Gateway, namespace: NamespaceId, now: HybridTime) -> Self {
         Self {
             gateway,
             reported: None,
             topology: gateway.topology(),
             token_key: gateway.token_key(),
             namespace,
-            now: gateway.shards().clock().now(),
+            now,
             value_bytes_max: gateway.limits().max_value_bytes,
         }
     }
@@ -225,8 +229,8 @@ impl<'a> Scope<'a> {
         keys_only: bool,
     ) -> (Vec<pb::Version>, Bytes) {
         let live = record.into_iter().flat_map(|record| record.live_at(self.now));
-        let mut versions: Vec<_> =
-            live.filter_map(|(sibling, _)| encode_version(self.topology, sibling)).collect();
+        let mut versions = Vec::with_capacity(record.map_or(0, |record| record.siblings().len()));
+        versions.extend(live.filter_map(|(sibling, _)| encode_version(self.topology, sibling)));
         if keys_only {
             versions.iter_mut().for_each(|version| version.value = None);
         }

@@ -1,93 +1,36 @@
-"""Deletes exactly the versions that a scan has returned, so that concurrent writes of all regions survive.
-
-Under `lww`, a deletion checks the dot, and takes the place of the value. Under other rules, it has the scan's context.
-"""
+"""Deletes the keys with a prefix, in steps that the server takes."""
 
 from __future__ import annotations
 
-from .. import _encode as encode
 from .. import _methods as methods
-from .._batch import Batch
+from .._placement import Need, Purpose
 from .._proto import kv_pb2
-from .._topology import hash_tag, regroup, shard_of
-from .._types import Deletion, Entry
-from ..errors import InternalError, TomboloError, TypeMismatchError
-from .jobs import gather
-from .keys import Keys
+from .._types import Deletion
+from ..errors import TomboloError
+from .calls import call
 from .scope import Scope
-
-_PAGE_KEYS = 1024
-# Each key may need a check and a write.
-_COMMIT_KEYS_MAX = 64
-_TOO_LARGE = ("TOO_MANY_ELEMENTS", "MESSAGE_TOO_LARGE")
 
 
 async def delete_prefix(scope: Scope, prefix: bytes, dry_run: bool) -> Deletion:
-    """The reads of `scope` must be linearizable."""
-    # Only a deletion within a tag must outlast the catalog's shard, and so accepts a node's cached rule.
-    rule, runtime = (await scope.info(local=hash_tag(prefix) != prefix)).rule, scope.router.runtime
-    if rule == "bounded":
-        message = f"the bounded counters of `{scope.namespace}` cannot be deleted by prefix; delete each empty one"
-        raise TypeMismatchError(message, reason="TYPE_MISMATCH")
-    found, kept, last = 0, 0, b""
+    """An empty prefix stands for all keys."""
+    request = kv_pb2.DeletePrefixRequest(namespace=scope.namespace, prefix=prefix, all=not prefix, dry_run=dry_run)
+    request.client_number = scope.request_ids.next().client
+    deleted = kept = 0
+    key = prefix
     while True:
-        # It includes the last key, because the successor of the longest key is too long for a bound.
-        scan = Keys(scope).scan(prefix, start=last, limit=_PAGE_KEYS, keys_only=True)
-        page = [entry async for entry in scan if entry.key != last]
-        if not page:
-            return Deletion(found - kept, kept)
-        found, last = found + len(page), page[-1].key
-        if not dry_run:
-            commits = _commits(page, await scope.shard_count())
-            kept += len(await gather(runtime, commits, lambda it: runtime.spawn(_delete, scope, rule, it)))
-
-
-def _commits(page: list[Entry], shard_count: int) -> list[list[Entry]]:
-    shards: dict[int, list[Entry]] = {}
-    for entry in page:
-        shards.setdefault(shard_of(entry.key, shard_count), []).append(entry)
-    return [it[at : at + _COMMIT_KEYS_MAX] for it in shards.values() for at in range(0, len(it), _COMMIT_KEYS_MAX)]
-
-
-def _independent() -> Batch:
-    batch = Batch()
-    batch._is_independent = True
-    return batch
-
-
-async def _delete(scope: Scope, rule: str, entries: list[Entry]) -> list[bytes]:
-    """Deletes entries of one shard. Returns the keys that still have a value."""
-    try:
-        if rule == "lww":
-            return await _delete_unchanged(scope, entries)
-        batch = _independent()
-        for entry in entries:
-            batch.delete(entry.key, context=entry.context)
-        await Keys(scope).commit(batch)
-    except TomboloError as error:
-        if error.reason == "CROSS_SHARD_BATCH" and (
-            children := regroup(entries, await scope.shard_count(), lambda it: it.key)
-        ):
-            return [key for child in children for key in await _delete(scope, rule, child)]
-        if (half := len(entries) // 2) and error.reason in (*_TOO_LARGE, "CROSS_HOME_BATCH", "CONFLICT_MOVED"):
-            return await _delete(scope, rule, entries[:half]) + await _delete(scope, rule, entries[half:])
-        if error.reason != "CONFLICT_MOVED":  # A document that has changed is kept whole.
+        writes = bool(request.page_token) and not dry_run
+        request.session_token = token = scope.read_token()
+        trip = scope.trip(Purpose(Need.WRITE if writes else Need.LATEST, key))
+        method = methods.DELETE_PREFIX if writes else methods.FIND_PREFIX
+        try:
+            reply = await call(trip, method, request, key=key, forward=True, may_wait=writes)
+        except TomboloError as error:
+            await scope.observe_error(token, error)
             raise
-    request = kv_pb2.BatchGetRequest(keys=[entry.key for entry in entries], keys_only=True)
-    reply = await scope.read(scope.plan_read(), methods.BATCH_GET, request, entries[0].key)
-    return [result.key for result in reply.results if result.versions]
-
-
-async def _delete_unchanged(scope: Scope, entries: list[Entry]) -> list[bytes]:
-    kept: list[bytes] = []
-    while entries:
-        batch = _independent()
-        for entry in entries:
-            batch._check(entry.key, replaces_in_place=encode.dot(entry.versions[0].dot)).delete(entry.key)
-        if result := await Keys(scope).commit(batch):
-            break
-        if not result.failed:
-            raise InternalError("unexpected reply: a commit failed without a failed check")
-        kept += [now.key for now in result.failed.values() if now]
-        entries = [entry for check, entry in enumerate(entries) if check not in result.failed]
-    return kept
+        scope.observe(token, reply)
+        deleted += reply.deleted
+        kept += reply.kept
+        if not reply.page_token:
+            return Deletion(deleted, kept)
+        request.page_token = reply.page_token
+        key = reply.next_key

@@ -249,8 +249,6 @@ class Keys:
         `oversized` accepts documents, and keeps siblings, as large as the concurrent writes of regions make them.
         """
         request = kv_pb2.CommitRequest(checks=batch._checks, writes=batch._writes, oversized=oversized)
-        if batch._is_independent:
-            request.batch = True
         return decode.committed(request.checks, await self._send_commit(request, **options))
 
     async def _send_commit(

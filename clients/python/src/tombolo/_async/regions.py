@@ -40,8 +40,8 @@ _WAIT_MAX = 1.0
 _AVOID_FOR = 5.0
 
 
-async def read_namespace(router: Router, name: str, timeout: float, local: bool = False) -> NamespaceInfo:
-    reply = await call(Trip(router, timeout), methods.GET_NAMESPACE, GetNamespaceRequest(name=name, local=local))
+async def read_namespace(router: Router, name: str, timeout: float) -> NamespaceInfo:
+    reply = await call(Trip(router, timeout), methods.GET_NAMESPACE, GetNamespaceRequest(name=name))
     return namespace_info(reply.namespace)
 
 

@@ -88,10 +88,9 @@ class Scope:
             return HolderTrip(self.router, self.namespace, self.timeout(timeout))
         return Trip(self.router, self.timeout(timeout))
 
-    async def info(self, local: bool = False) -> NamespaceInfo:
-        """With `local`, a node answers without the catalog's quorum."""
+    async def info(self) -> NamespaceInfo:
         if self.regions is None:
-            return await read_namespace(self.router, self.namespace, self.timeout(), local)
+            return await read_namespace(self.router, self.namespace, self.timeout())
         return await self.regions.refresh(self.namespace, monotonic() + self.timeout())
 
     async def shard_count(self) -> int:

@@ -615,6 +615,48 @@ class TouchResponse(_message.Message):
     session_token: bytes
     def __init__(self, touched: _Optional[bool] = ..., version_count: _Optional[int] = ..., dot: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., session_token: _Optional[bytes] = ...) -> None: ...
 
+class DeletePrefixRequest(_message.Message):
+    __slots__ = ("namespace", "prefix", "all", "after_key", "dry_run", "list_keys", "page_token", "session_token", "client_number")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    ALL_FIELD_NUMBER: _ClassVar[int]
+    AFTER_KEY_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    LIST_KEYS_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_NUMBER_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    prefix: bytes
+    all: bool
+    after_key: bytes
+    dry_run: bool
+    list_keys: bool
+    page_token: bytes
+    session_token: bytes
+    client_number: int
+    def __init__(self, namespace: _Optional[str] = ..., prefix: _Optional[bytes] = ..., all: _Optional[bool] = ..., after_key: _Optional[bytes] = ..., dry_run: _Optional[bool] = ..., list_keys: _Optional[bool] = ..., page_token: _Optional[bytes] = ..., session_token: _Optional[bytes] = ..., client_number: _Optional[int] = ...) -> None: ...
+
+class DeletePrefixResponse(_message.Message):
+    __slots__ = ("deleted", "kept", "deleted_keys", "kept_keys", "last_key", "page_token", "next_key", "session_token")
+    DELETED_FIELD_NUMBER: _ClassVar[int]
+    KEPT_FIELD_NUMBER: _ClassVar[int]
+    DELETED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    KEPT_KEYS_FIELD_NUMBER: _ClassVar[int]
+    LAST_KEY_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    NEXT_KEY_FIELD_NUMBER: _ClassVar[int]
+    SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    deleted: int
+    kept: int
+    deleted_keys: _containers.RepeatedScalarFieldContainer[bytes]
+    kept_keys: _containers.RepeatedScalarFieldContainer[bytes]
+    last_key: bytes
+    page_token: bytes
+    next_key: bytes
+    session_token: bytes
+    def __init__(self, deleted: _Optional[int] = ..., kept: _Optional[int] = ..., deleted_keys: _Optional[_Iterable[bytes]] = ..., kept_keys: _Optional[_Iterable[bytes]] = ..., last_key: _Optional[bytes] = ..., page_token: _Optional[bytes] = ..., next_key: _Optional[bytes] = ..., session_token: _Optional[bytes] = ...) -> None: ...
+
 class JoinSessionsRequest(_message.Message):
     __slots__ = ("session_tokens", "forget_namespace_ids")
     SESSION_TOKENS_FIELD_NUMBER: _ClassVar[int]

@@ -138,11 +138,11 @@ class Namespace(Keys):
         """Deletes the keys with a prefix, but no concurrent write. It is not atomic: after an error, run it again."""
         if not (start := encode.data(prefix, "a prefix")):
             raise InvalidArgumentError("the prefix is empty; `delete_all` deletes all keys")
-        return delete_prefix(replace(self._scope, consistency="linearizable"), start, dry_run)
+        return delete_prefix(self._scope, start, dry_run)
 
     def delete_all(self, *, dry_run: bool = False) -> Deletion:
         """Like `delete_prefix`, for all keys of the namespace."""
-        return delete_prefix(replace(self._scope, consistency="linearizable"), b"", dry_run)
+        return delete_prefix(self._scope, b"", dry_run)
 
     def watch(
         self,

@@ -89,10 +89,9 @@ class Scope:
             return HolderTrip(self.router, self.namespace, self.timeout(timeout))
         return Trip(self.router, self.timeout(timeout))
 
-    def info(self, local: bool = False) -> NamespaceInfo:
-        """With `local`, a node answers without the catalog's quorum."""
+    def info(self) -> NamespaceInfo:
         if self.regions is None:
-            return read_namespace(self.router, self.namespace, self.timeout(), local)
+            return read_namespace(self.router, self.namespace, self.timeout())
         return self.regions.refresh(self.namespace, monotonic() + self.timeout())
 
     def shard_count(self) -> int:

@@ -15,7 +15,7 @@ pub(super) struct PageSizes {
     /// A bound for the records of the next pages, which doubles with each read.
     keys: usize,
     /// Whether each record is one of the keys that the scan's limit counts, unless it has expired.
-    has_plain_keys: bool,
+    pub(super) has_plain_keys: bool,
     expired: usize,
     pub(super) omits_values: bool,
 }
