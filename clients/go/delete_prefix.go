@@ -20,7 +20,7 @@ func (n *Namespace) DeletePrefix(ctx context.Context, prefix string) (result Del
 		return result, invalid("the prefix is empty, which would delete all keys")
 	}
 	request := &pb.DeletePrefixRequest{Namespace: n.name, Prefix: []byte(prefix), ClientNumber: n.client.NewRequestID().Client}
-	step := &deletionStep{DeletePrefixRequest: request, key: request.Prefix}
+	step := &deletionStep{DeletePrefixRequest: request}
 	for {
 		reply := &pb.DeletePrefixResponse{}
 		if err := n.call(ctx, pb.KvService_DeletePrefix_FullMethodName, step, &request.SessionToken, reply); err != nil {
@@ -36,7 +36,7 @@ func (n *Namespace) DeletePrefix(ctx context.Context, prefix string) (result Del
 	}
 }
 
-// deletionStep is a request that goes to the home of key.
+// deletionStep is a request with the first key that it deletes. Without one, it only finds keys.
 type deletionStep struct {
 	*pb.DeletePrefixRequest
 	key []byte

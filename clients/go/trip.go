@@ -55,7 +55,10 @@ func purposeOf(request proto.Message) purpose {
 	case *pb.TouchRequest:
 		return purpose{namespace: r.Namespace, key: r.Key, prefersHome: true, isWrite: true}
 	case *deletionStep:
-		return purpose{namespace: r.Namespace, key: r.key, prefersHome: true, isWrite: len(r.PageToken) > 0}
+		if len(r.key) == 0 {
+			return read(r.Namespace, r.Prefix, nil, r.SessionToken)
+		}
+		return purpose{namespace: r.Namespace, key: r.key, prefersHome: true, isWrite: true}
 	case *pb.CommitRequest:
 		p := purpose{namespace: r.Namespace, prefersHome: true, isWrite: true, isConditional: len(r.Checks) > 0}
 		if len(r.Writes) > 0 {

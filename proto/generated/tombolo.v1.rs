@@ -1118,7 +1118,8 @@ pub struct DeletePrefixResponse {
     /// Empty after the last step. It can have 100 kB.
     #[prost(bytes = "bytes", tag = "6")]
     pub page_token: ::prost::bytes::Bytes,
-    /// If only the home of a key accepts its writes, send the next step to the home of this key.
+    /// The first key that the next step deletes; empty if that step only finds keys. If only the home of a key accepts its
+    /// writes, send the step there.
     #[prost(bytes = "bytes", tag = "7")]
     pub next_key: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "8")]

@@ -97,7 +97,7 @@ impl DeletePrefix {
             client_number: keys.client.next_request_id().client,
             ..Default::default()
         };
-        let first = Step { key: request.prefix.clone(), keys, request };
+        let first = Step { key: Bytes::new(), keys, request };
         let pages = stream::try_unfold(Some(first), |step| async move {
             match step {
                 Some(step) => step.take().await.map(Some),
@@ -132,7 +132,7 @@ impl DeletePrefixOutcome {
 struct Step {
     keys: Keyspace,
     request: v1::DeletePrefixRequest,
-    /// The call goes to the home of this key.
+    /// The first key that it deletes; empty if it only finds keys.
     key: Bytes,
 }
 
@@ -146,7 +146,8 @@ impl Step {
         let call = keys.new_call();
         let token = call.read_token()?;
         request.session_token = token.clone();
-        let only_reads = request.dry_run || request.page_token.is_empty();
+        let only_reads = key.is_empty();
+        let key = if only_reads { request.prefix.clone() } else { key };
         let plan = Plan {
             target: Target::NodeOf(key.clone()),
             safety: if only_reads { Safety::Idempotent } else { Safety::Deduplicated },

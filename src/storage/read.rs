@@ -456,7 +456,7 @@ impl ShardStore {
     ) -> Result<impl Iterator<Item = Result<Option<Record>, StorageError>>, StorageError> {
         let records = self.record_snapshot(namespace)?;
         let mut buffer = Keys::new(self.inner.id);
-        let may_omit_values = may_omit_values && records.has_outlines();
+        let may_omit_values = may_omit_values && (keys.len() == 1 || records.has_outlines());
         Ok(keys.iter().map(move |key| {
             let outline = if may_omit_values { records.outline(key)? } else { None };
             outline.map_or_else(|| records.record(&mut buffer, key), |found| Ok(Some(found)))

@@ -122,6 +122,7 @@ async fn a_step_can_be_repeated_also_after_a_split_and_keeps_what_was_written_be
             let done = kv.delete_prefix(step.clone()).await.unwrap().into_inner();
             assert_eq!((done.deleted, done.kept_keys), (11, vec!["a03".into()]), "{}", keys.name());
             assert_eq!((done.last_key, done.page_token), ("a11".into(), "".into()));
+            assert!(done.next_key.is_empty());
             assert_eq!(names(&keys).await, ["a03"]);
         }
     }

@@ -4051,7 +4051,8 @@ type DeletePrefixResponse struct {
 	LastKey []byte `protobuf:"bytes,5,opt,name=last_key,json=lastKey,proto3" json:"last_key,omitempty"`
 	// Empty after the last step. It can have 100 kB.
 	PageToken []byte `protobuf:"bytes,6,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// If only the home of a key accepts its writes, send the next step to the home of this key.
+	// The first key that the next step deletes; empty if that step only finds keys. If only the home of a key accepts its
+	// writes, send the step there.
 	NextKey       []byte `protobuf:"bytes,7,opt,name=next_key,json=nextKey,proto3" json:"next_key,omitempty"`
 	SessionToken  []byte `protobuf:"bytes,8,opt,name=session_token,json=sessionToken,proto3" json:"session_token,omitempty"`
 	unknownFields protoimpl.UnknownFields

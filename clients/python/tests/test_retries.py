@@ -155,8 +155,8 @@ def test_only_a_transaction_that_writes_has_an_unknown_outcome(us, connect, writ
 
 
 def test_a_deletion_by_prefix_repeats_a_step_and_adds_up_the_steps(us, db):
-    steps = [{"page_token": b"1"}, UNKNOWN, {"deleted": 2, "kept": 1, "page_token": b"2"}, {"deleted": 3}]
-    us.script["DeletePrefix"] = steps
+    found = {"page_token": b"1", "next_key": b"k1"}
+    us.script["DeletePrefix"] = [found, UNKNOWN, {"deleted": 2, "kept": 1, "page_token": b"2"}, {"deleted": 3}]
     assert db.delete_prefix("k") == tombolo.Deletion(5, 1)
     assert [call.request.page_token for call in us.received["DeletePrefix"]] == [b"", b"1", b"1", b"2"]
 

@@ -261,8 +261,7 @@ export class Namespace {
    */
   async deletePrefix(prefix: Bytes, options: DeletePrefixOptions = {}): Promise<Deletion> {
     expectOptions(options, 'deletePrefix');
-    const { dryRun } = options;
-    const body = { prefixBase64: base64(prefix, 'prefix'), dryRun, clientNumber: encodeRequestId(newRequestId()).client };
+    const body = { prefixBase64: base64(prefix, 'prefix'), dryRun: options.dryRun, clientNumber: encodeRequestId(newRequestId()).client };
     if (!body.prefixBase64) throw invalid('the prefix is empty, which would delete all keys');
     const total = { deleted: 0, kept: 0 };
     let step: Omit<Call, 'path'> = { body, purpose: { key: prefix } };
@@ -273,7 +272,7 @@ export class Namespace {
       if (!reply.pageToken) return total;
       const key = wire.decode(reply.nextKey, reply.nextKeyBase64);
       const next = { ...body, pageToken: reply.pageToken };
-      step = dryRun ? { body: next, purpose: { key } } : { body: next, write: {}, purpose: { key, write: 'plain' } };
+      step = key.length === 0 ? { body: next, purpose: { key: prefix } } : { body: next, write: {}, purpose: { key, write: 'plain' } };
     }
   }
 

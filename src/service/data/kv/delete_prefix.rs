@@ -67,9 +67,9 @@ struct FoundPage {
 struct FoundKey {
     #[prost(bytes = "bytes", tag = "1")]
     key: Bytes,
-    /// That of a version to delete. Absent if the key was written after the first step, and stays as it is.
-    #[prost(message, optional, tag = "2")]
-    dot: Option<pb::Dot>,
+    /// Those of the versions to delete. Empty if the key was written after the first step, and stays as it is.
+    #[prost(message, repeated, tag = "2")]
+    dots: Vec<pb::Dot>,
 }
 
 /// One call of a deletion.
@@ -130,7 +130,7 @@ impl KvApi {
             finished = step.delete(&page.keys).await?;
         }
         if request.dry_run {
-            finished = vec![false; page.keys.len()];
+            finished = page.keys.iter().map(|found| found.dots.is_empty()).collect();
         }
 
         let session_token = gateway.session_token(step.session.into_inner());
@@ -148,8 +148,8 @@ impl KvApi {
             response.last_key = key;
         }
         if !(page.is_last && page.keys.is_empty()) {
-            let next = page.keys.first().map_or(&request.prefix, |found| &found.key);
-            response.next_key = next.clone();
+            response.next_key =
+                page.keys.first().map(|found| found.key.clone()).unwrap_or_default();
             token.page = encode_page(gateway.token_key(), hash, &page.encode_to_vec());
             response.page_token = token.encode_to_vec().into();
         }
@@ -161,6 +161,9 @@ impl DeletionStep<'_> {
     /// Finds the next keys. They have one home, because a client may have to take them there.
     async fn find(&self, after: Bytes) -> Result<FoundPage, Status> {
         let gateway = &self.api.gateway;
+        // After a failover, this region may still lack keys that the first step has seen.
+        let mut session = self.session.lock().clone();
+        self.start.iter().for_each(|start| session.join(start));
         let scan = pb::ScanRequest {
             namespace: self.request.namespace.clone(),
             prefix: self.request.prefix.clone(),
@@ -168,7 +171,7 @@ impl DeletionStep<'_> {
             start_key: after.clone(),
             limit: PAGE_KEYS_MAX as u64 + 2,
             keys_only: true,
-            session_token: self.request.session_token.clone(),
+            session_token: gateway.session_token(session),
             ..Default::default()
         };
         let policy = gateway.topology().policies.of(self.namespace.id);
@@ -190,10 +193,10 @@ impl DeletionStep<'_> {
                 {
                     return Ok(page);
                 }
-                let mut dots = versions.iter().filter_map(|version| version.dot);
-                let dot = dots.find(|&dot| self.may_delete(&key, dot));
+                let dots = versions.iter().filter_map(|version| version.dot);
+                let dots = dots.filter(|&dot| self.may_delete(&key, dot)).collect();
                 page.after = key.clone();
-                let found = FoundKey { key, dot };
+                let found = FoundKey { key, dots };
                 room = room.saturating_sub(found.encoded_len() + 3);
                 page.keys.push(found);
             }
@@ -201,11 +204,10 @@ impl DeletionStep<'_> {
         Ok(FoundPage { is_last: true, ..page })
     }
 
-    /// The writes of a key's shard that the first step has seen.
+    /// The writes of a key's shard that the first step has seen. That step may have known of more splits than this node.
     fn seen(&self, key: &[u8]) -> Option<VersionVector> {
-        let topology = self.api.gateway.topology();
-        let seen =
-            self.start.as_ref()?.seen(topology.tree(), self.namespace.id, topology.shard_of(key));
+        let tree = self.api.gateway.topology().tree();
+        let seen = self.start.as_ref()?.seen(tree, self.namespace.id, tree.last_shard_of(key));
         Some(seen.unwrap_or_default().into_owned())
     }
 
@@ -214,6 +216,16 @@ impl DeletionStep<'_> {
         let rule = self.namespace.rule;
         (rule.is_typed() && rule != Rule::Json)
             || self.seen(key).is_none_or(|seen| decode_dot(dot).is_ok_and(|dot| seen.covers(dot)))
+    }
+
+    /// A home waits for all writes in a context, so it has no more than necessary.
+    fn context_of(&self, found: &FoundKey) -> VersionVector {
+        if self.namespace.rule.is_typed() {
+            return self.seen(&found.key).unwrap_or_default();
+        }
+        let mut context = VersionVector::new();
+        found.dots.iter().flat_map(|&dot| decode_dot(dot)).for_each(|dot| context.add(dot));
+        context
     }
 
     fn observe(&self, token: &Bytes) -> Result<(), Status> {
@@ -228,9 +240,9 @@ impl DeletionStep<'_> {
         let mut by_shard = BTreeMap::<_, Vec<&FoundKey>>::new();
         let mut kept = BTreeSet::new();
         for found in keys {
-            match found.dot {
-                Some(_) => by_shard.entry(topology.shard_of(&found.key)).or_default().push(found),
-                None => drop(kept.insert(found.key.clone())),
+            match found.dots.is_empty() {
+                false => by_shard.entry(topology.shard_of(&found.key)).or_default().push(found),
+                true => drop(kept.insert(found.key.clone())),
             }
         }
         // By their first keys.
@@ -243,15 +255,17 @@ impl DeletionStep<'_> {
         let halftime = Instant::now() + self.call.time_left() / 2;
         let mut commits_max = COMMITS_MAX;
         let mut running = FuturesUnordered::new();
-        while let Some(&first) = unfinished.first()
-            && (Instant::now() < halftime || *first == keys[0].key)
-        {
+        while let Some(&first) = unfinished.first() {
             while running.len() < commits_max
                 && let Some((_, batch)) = waiting.pop_first()
             {
                 running.push(async move { (batch, self.delete_batch(batch).await) });
             }
-            let Some((batch, outcome)) = running.next().await else { break };
+            let next = match *first == keys[0].key {
+                true => running.next().await,
+                false => timeout_at(halftime, running.next()).await.ok().flatten(),
+            };
+            let Some((batch, outcome)) = next else { break };
             let status = match outcome {
                 Ok(remaining) => {
                     kept.extend(remaining);
@@ -287,9 +301,9 @@ impl DeletionStep<'_> {
             return self.delete_in_place(batch.to_vec()).await;
         }
         let scope = Scope::new(&self.api.gateway, self.namespace.id);
-        let deletion = |FoundKey { key, .. }: &&FoundKey| pb::Write {
-            context: scope.encode_context(key, &self.seen(key).unwrap_or_default()),
-            ..deletion_of(key)
+        let deletion = |found: &&FoundKey| pb::Write {
+            context: scope.encode_context(&found.key, &self.context_of(found)),
+            ..deletion_of(&found.key)
         };
         match self.commit(Vec::new(), batch.iter().map(deletion).collect()).await {
             // A document that has changed is kept whole.
@@ -311,9 +325,9 @@ impl DeletionStep<'_> {
     async fn delete_in_place(&self, mut batch: Vec<&FoundKey>) -> Result<Vec<Bytes>, Status> {
         let mut kept = Vec::new();
         while !batch.is_empty() {
-            let check = |FoundKey { key, dot }: &&FoundKey| pb::Check {
+            let check = |FoundKey { key, dots }: &&FoundKey| pb::Check {
                 key: key.clone(),
-                condition: dot.map(Condition::ReplacesInPlace),
+                condition: dots.first().copied().map(Condition::ReplacesInPlace),
             };
             let writes = batch.iter().map(|found| deletion_of(&found.key)).collect();
             let response = self.commit(batch.iter().map(check).collect(), writes).await?;

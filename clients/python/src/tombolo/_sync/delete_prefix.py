@@ -17,9 +17,10 @@ def delete_prefix(scope: Scope, prefix: bytes, dry_run: bool) -> Deletion:
     request = kv_pb2.DeletePrefixRequest(namespace=scope.namespace, prefix=prefix, all=not prefix, dry_run=dry_run)
     request.client_number = scope.request_ids.next().client
     deleted = kept = 0
-    key = prefix
+    next_key = b""
     while True:
-        writes = bool(request.page_token) and not dry_run
+        writes = bool(next_key)
+        key = next_key or prefix
         request.session_token = token = scope.read_token()
         trip = scope.trip(Purpose(Need.WRITE if writes else Need.LATEST, key))
         method = methods.DELETE_PREFIX if writes else methods.FIND_PREFIX
@@ -34,4 +35,4 @@ def delete_prefix(scope: Scope, prefix: bytes, dry_run: bool) -> Deletion:
         if not reply.page_token:
             return Deletion(deleted, kept)
         request.page_token = reply.page_token
-        key = reply.next_key
+        next_key = reply.next_key
