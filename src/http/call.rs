@@ -11,7 +11,7 @@ use futures::{TryFutureExt as _, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use prost::Message as _;
-use prost_reflect::{DynamicMessage, MessageDescriptor};
+use prost_reflect::DynamicMessage;
 use tokio::sync::Semaphore;
 use tombolo_memory::Reservation;
 use tombolo_net::Caller;
@@ -133,14 +133,6 @@ impl Replies {
             }
         }
     }
-}
-
-pub(crate) fn decode(
-    descriptor: MessageDescriptor,
-    message: Bytes,
-) -> Result<DynamicMessage, Status> {
-    let decoded = DynamicMessage::decode(descriptor, message);
-    decoded.map_err(|error| Status::internal(format!("cannot decode the reply: {error}")))
 }
 
 /// Runs a conversion of this many bytes, without keeping other requests waiting for long.

@@ -12,16 +12,14 @@ use axum::{
 };
 use bytes::Bytes;
 use prost::Message as _;
-use prost_reflect::{
-    DynamicMessage, FieldDescriptor, MessageDescriptor, ReflectMessage as _, Value,
-};
+use prost_reflect::{FieldDescriptor, MessageDescriptor};
 use tombolo_json::{Json, base64, bytes_in};
 use tombolo_memory::{COPIES, Pool, Reply};
 use tombolo_proto::v1::{self as pb, value::Kind};
 use tonic::Status;
 
 use crate::{
-    call::{Replies, decode, offload},
+    call::{Replies, offload},
     error::{self, Refusal, invalid},
     request::Options,
     routes::{Route, Shape},
@@ -168,8 +166,7 @@ async fn page(replies: &mut Replies) -> Result<Bytes, Status> {
     while bytes < PAGE_BYTES_MAX
         && let Some(encoded) = replies.next().await?
     {
-        let PageEnd { page_token, count } = PageEnd::decode(encoded.clone())
-            .map_err(|error| Status::internal(error.to_string()))?;
+        let PageEnd { page_token, count } = decode(&encoded)?;
         end =
             PageEnd { page_token, count: count.map(|count| count + end.count.unwrap_or_default()) };
         bytes += encoded.len();
@@ -183,24 +180,25 @@ fn convert(route: &Route, format: Format, encoded: Bytes) -> Result<Response, St
     let length = encoded.len();
     let descriptor = route.rpc.output();
     // Only these replies decide more than their tokens.
-    let is_read = route.shape == Shape::Get || route.rpc.name() == "Delete";
-    let message = decode(descriptor.clone(), if is_read { encoded.clone() } else { Bytes::new() })?;
+    let get =
+        (route.shape == Shape::Get).then(|| decode::<pb::GetResponse>(&encoded)).transpose()?;
+    let is_deleted =
+        route.rpc.name() == "Delete" && !decode::<pb::DeleteResponse>(&encoded)?.conflict;
     let token = |field: &Option<FieldDescriptor>| {
         bytes_in(&encoded, field.as_ref()?.number()).filter(|bytes| !bytes.is_empty()).map(base64)
     };
     let (context, session) = (token(&route.reply.context), token(&route.reply.session_token));
     let about_key = |refusal: Refusal, text: String| {
         let mut details = vec![("context", context.clone().unwrap_or_default())];
-        let failure = part::<pb::MergeError>(&message, "merge_error");
+        let failure = get.as_ref().and_then(|get| get.merge_error.as_ref());
         details.extend(failure.map(|it| ("merge_error", it.reason().as_str_name().to_owned())));
         error::response(&refusal.status_with(text, &details), None)
     };
-    let versions =
-        (route.shape == Shape::Get).then(|| message.get_field_by_name("versions")).flatten();
-    let mut response = match (versions.as_deref().and_then(Value::as_list), format) {
-        (Some([]), _) => about_key(Refusal::KeyAbsent, "the key is absent".to_owned()),
-        (Some([version]), Format::Raw) => with_type(RAW, raw_value(&message, version)?),
-        (Some(versions), Format::Raw) => match part(&message, "merged") {
+    let is_absent = get.as_ref().is_some_and(|get| get.versions.is_empty());
+    let mut response = match (&get, format) {
+        _ if is_absent => about_key(Refusal::KeyAbsent, "the key is absent".to_owned()),
+        (Some(get), Format::Raw) if get.versions.len() == 1 => with_type(RAW, raw_value(get)?),
+        (Some(pb::GetResponse { versions, merged, .. }), Format::Raw) => match merged.clone() {
             Some(pb::Merged {
                 value: Some(pb::Value { kind: Some(Kind::Data(data)), .. }),
                 ..
@@ -221,8 +219,6 @@ fn convert(route: &Route, format: Format, encoded: Bytes) -> Result<Response, St
             with_type(JSON, json)
         }
     };
-    let is_deleted = route.rpc.name() == "Delete" && !message.has_field_by_name("conflict");
-    let is_absent = matches!(versions.as_deref().and_then(Value::as_list), Some([]));
     let mark = if is_absent || is_deleted { ABSENT } else { "" };
     for (name, text) in
         [(ETAG, context.map(|it| ["\"", mark, &it, "\""].concat())), (SESSION, session)]
@@ -234,27 +230,28 @@ fn convert(route: &Route, format: Format, encoded: Bytes) -> Result<Response, St
     Ok(response)
 }
 
-/// The message in a field of a reply, if it is set.
-fn part<T: prost::Message + Default>(reply: &DynamicMessage, field: &str) -> Option<T> {
-    let value = reply.get_field_by_name(field).filter(|_| reply.has_field_by_name(field))?;
-    value.as_message()?.transcode_to().ok()
+fn decode<T: prost::Message + Default>(encoded: &Bytes) -> Result<T, Status> {
+    T::decode(encoded.clone())
+        .map_err(|error| Status::internal(format!("cannot decode the reply: {error}")))
 }
 
-/// The value of a version without anything around it.
-fn raw_value(reply: &DynamicMessage, version: &Value) -> Result<Bytes, Status> {
-    if reply.has_field_by_name("next_element_token") {
+/// The value of the only version without anything around it.
+fn raw_value(reply: &pb::GetResponse) -> Result<Bytes, Status> {
+    if !reply.next_element_token.is_empty() {
         let text = "the value has more elements than one reply; read its pages without `raw`";
         return Err(Refusal::TooManyElements.status(text));
     }
-    let value = version.as_message().and_then(|version| version.get_field_by_name("value"));
-    let value = value.as_deref().and_then(Value::as_message);
-    match value.and_then(|value| Some((value, value.transcode_to::<pb::Value>().ok()?.kind?))) {
-        Some((_, Kind::Data(data))) => Ok(data),
+    let value = reply.versions.first().and_then(|version| version.value.as_ref());
+    match value.and_then(|value| Some((value, value.kind.as_ref()?))) {
+        Some((_, Kind::Data(data))) => Ok(data.clone()),
         Some((_, Kind::Counter(sum))) => Ok(sum.to_string().into()),
         Some((_, Kind::Flag(is_on))) => Ok(is_on.to_string().into()),
         Some((value, Kind::Set(_) | Kind::Map(_))) => {
+            let descriptor = tombolo_json::descriptors().get_message_by_name("tombolo.v1.Value");
+            let descriptor =
+                descriptor.ok_or_else(|| Status::internal("values have no descriptor"))?;
             let mut json = Vec::new();
-            write_line(&mut json, &value.descriptor(), &value.encode_to_vec()).map(|()| json.into())
+            write_line(&mut json, &descriptor, &value.encode_to_vec()).map(|()| json.into())
         }
         None => Err(invalid("`raw` cannot be combined with parameters that omit the value")),
     }
