@@ -5,6 +5,7 @@ use tombolo_client::{
     Client, Commit, Keyspace, Operations,
     proto::{Rule, Verb},
 };
+use tombolo_core::{NamespaceId, stamp::Purpose};
 use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient};
 use tombolo_testing::{
     Certificates, Cluster, channel, create_user, grant, wait_for_namespace, wait_until,
@@ -126,6 +127,25 @@ async fn a_step_can_be_repeated_also_after_a_split_and_keeps_what_was_written_be
             assert_eq!(names(&keys).await, ["a03"]);
         }
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletions_name_their_client_and_an_undo_may_judge_them_key_by_key() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    cluster.wait_for_newest_level().await;
+    let keys = cluster.client("us").await.namespace("default");
+    write_all(&keys, Rule::Lww, &["a", "b"], 1).await;
+
+    keys.delete_all().await.unwrap();
+
+    let shard = cluster.nodes[0].running().shards().catalog_shard().clone();
+    let log = shard.store().changes(NamespaceId::DEFAULT, shard.actor(), 1, usize::MAX).unwrap();
+    let [put, deletion] = &log[..] else { panic!("{log:?}") };
+    let stamp = deletion.decoded.stamp.as_ref().unwrap();
+    assert_eq!(stamp.purpose, Purpose::Batch);
+    assert_eq!(stamp.client, put.decoded.request.unwrap().id.client);
+    drop(shard);
     cluster.stop().await;
 }
 
