@@ -775,19 +775,11 @@ impl KvService for Node {
         Err(Status::unimplemented("this node has no Touch"))
     }
 
-    /// Only a dry run, in one step.
     async fn delete_prefix(
         &self,
-        request: Request<v1::DeletePrefixRequest>,
+        _: Request<v1::DeletePrefixRequest>,
     ) -> Result<Response<v1::DeletePrefixResponse>, Status> {
-        let body = request.into_inner();
-        assert!(body.dry_run);
-        let state = self.state.lock();
-        let keys = state.data.keys().filter(|(name, _)| *name == body.namespace);
-        let found = keys.map(|(_, key)| key.clone()).filter(|key| key.starts_with(&body.prefix));
-        let deleted_keys = Vec::from_iter(found);
-        let last_key = deleted_keys.last().cloned().unwrap_or_default();
-        Ok(Response::new(v1::DeletePrefixResponse { deleted_keys, last_key, ..Default::default() }))
+        Err(Status::unimplemented("this node has no DeletePrefix"))
     }
 
     async fn await_replication(
