@@ -26,7 +26,7 @@ class Node:
         self._process: subprocess.Popen[bytes]
 
     def start(self) -> None:
-        settings = ["shards=2", "storage.ballast_bytes=0", "storage.cleanup_interval=200ms"]
+        settings = ["shards=2", "storage.ballast_bytes=0", "storage.cleanup_interval=2s"]
         settings += [f"watch.history_bytes={HISTORY_BYTES}", "watch.history_time=0s", 'api.http_hosts=["nodes.test"]']
         arguments = ["--listen", f"127.0.0.1:{self.port}", "--advertise", HOST, "--data-dir", self._directory / "data"]
         log = self._directory / "log"
