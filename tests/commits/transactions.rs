@@ -112,16 +112,6 @@ async fn a_slow_transaction_gets_its_turn_among_fast_ones_on_other_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transaction_of_another_region_gets_its_turn_in_the_home() {
-    let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
-    world.create("homed", Rule::Lww, with_home(held_by_all(), "us")).await;
-    world.cluster.wait_for_newest_level().await;
-    let [us, eu] = ["us", "eu"].map(|it| world.client(it).namespace("homed"));
-    Box::pin(outlast_fast_clients(&us, &eu, &keys_in(&world.cluster, [0, 1]))).await;
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_reads_each_part_of_its_transaction_in_another_region() {
     let (cluster, us, eu) = Cluster::start_pair(2).await;
     cluster.wait_for_newest_level().await;
@@ -215,4 +205,18 @@ async fn endless_conflicts_and_misuse_are_refused() {
     let read = counters.transaction(|tx| async move { tx.get("n").await });
     assert_reason(&read.await.unwrap_err(), "TYPE_MISMATCH");
     cluster.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_transaction_of_another_region_gets_its_turn_in_the_home() {
+        let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+        world.create("homed", Rule::Lww, with_home(held_by_all(), "us")).await;
+        world.cluster.wait_for_newest_level().await;
+        let [us, eu] = ["us", "eu"].map(|it| world.client(it).namespace("homed"));
+        Box::pin(outlast_fast_clients(&us, &eu, &keys_in(&world.cluster, [0, 1]))).await;
+        world.stop().await;
+    }
 }

@@ -36,31 +36,6 @@ async fn heal(node: &mut Server) {
 }
 
 #[tokio::test]
-async fn damaged_tables_and_blob_files_are_restored_from_other_nodes() {
-    let data = tempfile::tempdir().unwrap();
-    let mut node = start(data.path().join("a"), true, None);
-    let (client, mut written) = (node.client().await, Written::default());
-    written.add(&client).await;
-    split(&client).await;
-    let others = ["b", "c"].map(|name| start(data.path().join(name), true, Some(&node)));
-    wait_for_voters(&client, &[1, 2, 3]).await;
-    let client = connect(others.iter().map(Server::address).collect()).await;
-
-    for (name, damage) in DAMAGES {
-        node.process.end_with(Signal::TERM).await.succeeds();
-        files_named(&node.data_dir.join("data/db"), name).iter().for_each(|it| edit(it, damage));
-        heal(&mut node).await;
-    }
-
-    written.check(&client).await;
-    node.process.end_with(Signal::TERM).await.succeeds();
-    let own =
-        || tombolo("dump --data-dir").arg(&node.data_dir).arg("--key-file").arg(node.key_file().0);
-    own().spawn().end().await.fails(4, "the data directory is encrypted");
-    assert_eq!(own().await.succeeds(), others[0].command("dump").await.succeeds());
-}
-
-#[tokio::test]
 async fn torn_writes_are_dropped_and_a_flipped_bit_in_the_log_is_named() {
     let data = tempfile::tempdir().unwrap();
     let mut node = start(data.path().join("a"), true, None);
@@ -103,4 +78,36 @@ async fn torn_writes_are_dropped_and_a_flipped_bit_in_the_log_is_named() {
     node.start_again(&[]);
     let log = node.failure().await;
     assert!(log.contains(segment.to_str().unwrap()) && log.contains("offset"), "{log}");
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn damaged_tables_and_blob_files_are_restored_from_other_nodes() {
+        let data = tempfile::tempdir().unwrap();
+        let mut node = start(data.path().join("a"), true, None);
+        let (client, mut written) = (node.client().await, Written::default());
+        written.add(&client).await;
+        split(&client).await;
+        let others = ["b", "c"].map(|name| start(data.path().join(name), true, Some(&node)));
+        wait_for_voters(&client, &[1, 2, 3]).await;
+        let client = connect(others.iter().map(Server::address).collect()).await;
+
+        for (name, damage) in DAMAGES {
+            node.process.end_with(Signal::TERM).await.succeeds();
+            files_named(&node.data_dir.join("data/db"), name)
+                .iter()
+                .for_each(|it| edit(it, damage));
+            heal(&mut node).await;
+        }
+
+        written.check(&client).await;
+        node.process.end_with(Signal::TERM).await.succeeds();
+        let own = || {
+            tombolo("dump --data-dir").arg(&node.data_dir).arg("--key-file").arg(node.key_file().0)
+        };
+        own().spawn().end().await.fails(4, "the data directory is encrypted");
+        assert_eq!(own().await.succeeds(), others[0].command("dump").await.succeeds());
+    }
 }

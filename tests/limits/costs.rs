@@ -243,33 +243,6 @@ async fn requests_over_http_begin_no_stream_between_nodes_even_with_a_trace() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn canceled_writes_that_wait_at_the_leader_do_not_hold_up_others() {
-    const WAITING: usize = 3200;
-    let cluster = Cluster::start(&[("us", 3), ("eu", 1)], 1).await;
-    cluster.wait_for_newest_level().await;
-    cluster.make_leader(0).await;
-    let us = cluster.client("us").await;
-    us.admin().pause_link("eu").await.unwrap();
-    wait_until_paused(&us).await;
-    let mut eu = KvServiceClient::new(channel(&cluster.nodes[3]).await);
-    let session_token = eu.put(put_request("k", "v")).await.unwrap().into_inner().session_token;
-
-    let mut kv = KvServiceClient::new(channel(&cluster.nodes[1]).await);
-    let mut waiting = JoinSet::new();
-    for _ in 0..WAITING {
-        let put = pb::PutRequest { session_token: session_token.clone(), ..put_request("k", "v") };
-        let (mut kv, mut request) = (kv.clone(), tonic::Request::new(put));
-        request.set_timeout(Duration::from_secs(60));
-        waiting.spawn(async move { kv.put(request).await });
-    }
-    let running = || metric(&cluster.nodes[0], "tombolo_rpc_in_flight");
-    wait_until("the stream is full", async || running().await >= 3072.0).await;
-    waiting.shutdown().await;
-    kv.put(put_request("other", "v")).await.unwrap();
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scans_that_step_over_deleted_keys_get_them_compacted() {
     let cluster = Cluster::start_configured(&[("us", 1)], 1, no_cleanup).await;
     let keys = cluster.client("us").await.namespace("default");
@@ -282,4 +255,36 @@ async fn scans_that_step_over_deleted_keys_get_them_compacted() {
     })
     .await;
     cluster.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn canceled_writes_that_wait_at_the_leader_do_not_hold_up_others() {
+        const WAITING: usize = 3200;
+        let cluster = Cluster::start(&[("us", 3), ("eu", 1)], 1).await;
+        cluster.wait_for_newest_level().await;
+        cluster.make_leader(0).await;
+        let us = cluster.client("us").await;
+        us.admin().pause_link("eu").await.unwrap();
+        wait_until_paused(&us).await;
+        let mut eu = KvServiceClient::new(channel(&cluster.nodes[3]).await);
+        let session_token = eu.put(put_request("k", "v")).await.unwrap().into_inner().session_token;
+
+        let mut kv = KvServiceClient::new(channel(&cluster.nodes[1]).await);
+        let mut waiting = JoinSet::new();
+        for _ in 0..WAITING {
+            let put =
+                pb::PutRequest { session_token: session_token.clone(), ..put_request("k", "v") };
+            let (mut kv, mut request) = (kv.clone(), tonic::Request::new(put));
+            request.set_timeout(Duration::from_secs(60));
+            waiting.spawn(async move { kv.put(request).await });
+        }
+        let running = || metric(&cluster.nodes[0], "tombolo_rpc_in_flight");
+        wait_until("the stream is full", async || running().await >= 3072.0).await;
+        waiting.shutdown().await;
+        kv.put(put_request("other", "v")).await.unwrap();
+        cluster.stop().await;
+    }
 }

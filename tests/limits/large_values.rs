@@ -96,36 +96,6 @@ async fn the_largest_value_is_forwarded_multiplexed_logged_scanned_and_watched()
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_largest_value_is_replicated_and_repaired() {
-    let mut cluster = Cluster::start_configured(&US_AND_EU, 1, |config| {
-        allow_largest(config);
-        config.replication.repair_interval = Duration::from_secs(3600);
-    })
-    .await;
-    let (us, value) = (cluster.client("us").await, largest_value());
-    let keys = us.namespace("default");
-    let [streamed, repaired] = ["s", "r"].map(|letter| letter.repeat(KEY_BYTES_MAX));
-    keys.put(&streamed, &value).ack_regions(1).await.unwrap();
-    assert!(holds(&cluster.client("eu").await.namespace("default"), &streamed, &value).await);
-    let repairs = "tombolo_repair_records_total";
-    assert_eq!(metric(cluster.node("eu"), repairs).await, 0.0);
-
-    cluster.node("eu").stop().await;
-    cluster.node("us").stop().await;
-    small_log(&mut cluster.node("us").config);
-    cluster.start_region("us").await;
-    keys.put(&repaired, &value).await.unwrap();
-    keys.put("last", "v").await.unwrap();
-    wait_until_trimmed(&us).await;
-    cluster.start_region("eu").await;
-    let eu = cluster.client("eu").await.namespace("default");
-    wait_until("eu has the value", async || holds(&eu, &repaired, &value).await).await;
-    let node = &cluster.nodes[1];
-    wait_until("eu counts the repair", async || metric(node, repairs).await > 0.0).await;
-    cluster.stop().await;
-}
-
 mod slow {
     use super::*;
 
@@ -217,6 +187,36 @@ mod slow {
         assert!(ap.get("k").await.unwrap().versions.is_empty());
         succeeds(&cluster, &["load", &dump, "-n", "files"]).await;
         assert!(has_both(&files).await);
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_largest_value_is_replicated_and_repaired() {
+        let mut cluster = Cluster::start_configured(&US_AND_EU, 1, |config| {
+            allow_largest(config);
+            config.replication.repair_interval = Duration::from_secs(3600);
+        })
+        .await;
+        let (us, value) = (cluster.client("us").await, largest_value());
+        let keys = us.namespace("default");
+        let [streamed, repaired] = ["s", "r"].map(|letter| letter.repeat(KEY_BYTES_MAX));
+        keys.put(&streamed, &value).ack_regions(1).await.unwrap();
+        assert!(holds(&cluster.client("eu").await.namespace("default"), &streamed, &value).await);
+        let repairs = "tombolo_repair_records_total";
+        assert_eq!(metric(cluster.node("eu"), repairs).await, 0.0);
+
+        cluster.node("eu").stop().await;
+        cluster.node("us").stop().await;
+        small_log(&mut cluster.node("us").config);
+        cluster.start_region("us").await;
+        keys.put(&repaired, &value).await.unwrap();
+        keys.put("last", "v").await.unwrap();
+        wait_until_trimmed(&us).await;
+        cluster.start_region("eu").await;
+        let eu = cluster.client("eu").await.namespace("default");
+        wait_until("eu has the value", async || holds(&eu, &repaired, &value).await).await;
+        let node = &cluster.nodes[1];
+        wait_until("eu counts the repair", async || metric(node, repairs).await > 0.0).await;
         cluster.stop().await;
     }
 }

@@ -43,12 +43,6 @@ async fn idle_rate(names: &[&str], shards: u16) -> u64 {
     rate
 }
 
-#[tokio::test]
-async fn idle_links_cost_the_same_with_any_number_of_shards() {
-    let rate = idle_rate(&["us", "eu", "ap"], 6).await;
-    assert!(rate < 45, "{rate} bytes per second");
-}
-
 /// The bytes that the links carry for each order, if orders are written one by one.
 async fn bytes_of_a_write(wan: &Wan, namespace: &str) -> u64 {
     let keys = wan.client("us").await.namespace(namespace);
@@ -77,45 +71,53 @@ async fn a_namespace_that_requires_encryption_is_compressed_neither_in_changes_n
     wan.stop().await;
 }
 
-#[tokio::test]
-async fn single_writes_are_compressed_with_the_earlier_ones_unless_that_is_off() {
-    for (is_shared, expected) in [(true, 100..280), (false, 330..600)] {
-        let wan = Wan::start(&["us", "eu"], 3, |config| {
-            config.replication.shared_compression = is_shared
-        })
-        .await;
-        let each = bytes_of_a_write(&wan, "default").await;
-        assert!(expected.contains(&each), "{each} bytes for each write");
-        wan.stop().await;
-    }
-}
-
-#[tokio::test]
-async fn regions_that_only_receive_a_trickle_tell_each_other_little_unless_a_request_waits() {
-    let wan = Wan::start(&["us", "eu", "ap"], 3, |_| {}).await;
-    let (keys, eu) = (wan.client("us").await.namespace("default"), wan.client("eu").await);
-    let before = wan.carried("eu", "ap");
-    for number in 0..150 {
-        keys.put(format!("k{number}"), "v").await.unwrap();
-        sleep(Duration::from_millis(400)).await;
-    }
-    let rate = (wan.carried("eu", "ap") - before) / 60;
-    // Reports and the overview need about 90. An acknowledgement of each write would add 50.
-    assert!(rate < 110, "{rate} bytes per second");
-    let eu = eu.namespace("default").with_session(&eu.session());
-    for _ in 0..8 {
-        keys.put("k", "v").ack_regions(2).await.unwrap();
-        eu.get("k").await.unwrap();
-        eu.await_replication(2).deadline(Duration::from_millis(2500)).await.unwrap();
-    }
-    wan.stop().await;
-}
-
 mod slow {
+    use super::*;
+
     #[tokio::test]
     async fn twenty_regions_cost_each_pair_no_more_than_three() {
         let names = Vec::from_iter((1..=20).map(|number| format!("r{number}")));
-        let rate = super::idle_rate(&Vec::from_iter(names.iter().map(String::as_str)), 1).await;
+        let rate = idle_rate(&Vec::from_iter(names.iter().map(String::as_str)), 1).await;
         assert!(rate < 60, "{rate} bytes per second");
+    }
+
+    #[tokio::test]
+    async fn idle_links_cost_the_same_with_any_number_of_shards() {
+        let rate = idle_rate(&["us", "eu", "ap"], 6).await;
+        assert!(rate < 45, "{rate} bytes per second");
+    }
+
+    #[tokio::test]
+    async fn regions_that_only_receive_a_trickle_tell_each_other_little_unless_a_request_waits() {
+        let wan = Wan::start(&["us", "eu", "ap"], 3, |_| {}).await;
+        let (keys, eu) = (wan.client("us").await.namespace("default"), wan.client("eu").await);
+        let before = wan.carried("eu", "ap");
+        for number in 0..150 {
+            keys.put(format!("k{number}"), "v").await.unwrap();
+            sleep(Duration::from_millis(400)).await;
+        }
+        let rate = (wan.carried("eu", "ap") - before) / 60;
+        // Reports and the overview need about 90. An acknowledgement of each write would add 50.
+        assert!(rate < 110, "{rate} bytes per second");
+        let eu = eu.namespace("default").with_session(&eu.session());
+        for _ in 0..8 {
+            keys.put("k", "v").ack_regions(2).await.unwrap();
+            eu.get("k").await.unwrap();
+            eu.await_replication(2).deadline(Duration::from_millis(2500)).await.unwrap();
+        }
+        wan.stop().await;
+    }
+
+    #[tokio::test]
+    async fn single_writes_are_compressed_with_the_earlier_ones_unless_that_is_off() {
+        for (is_shared, expected) in [(true, 100..280), (false, 330..600)] {
+            let wan = Wan::start(&["us", "eu"], 3, |config| {
+                config.replication.shared_compression = is_shared
+            })
+            .await;
+            let each = bytes_of_a_write(&wan, "default").await;
+            assert!(expected.contains(&each), "{each} bytes for each write");
+            wan.stop().await;
+        }
     }
 }

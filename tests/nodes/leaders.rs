@@ -15,23 +15,6 @@ async fn leaderships(client: &Client) -> BTreeMap<u64, usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leaders_spread_over_the_nodes_of_a_region() {
-    let mut cluster = Cluster::start(&[("us", 3)], 16).await;
-    let client = cluster.client("us").await;
-    let is_even = async || {
-        let counts = leaderships(&client).await;
-        counts.len() == 3 && counts.values().all(|&led| led <= 6)
-    };
-    wait_until("no node leads more than 6 of 16 shards", is_even).await;
-
-    cluster.node("us").stop().await;
-    wait_until("two nodes lead all shards", async || leaderships(&client).await.len() == 2).await;
-    cluster.node("us").start().await;
-    wait_until("the restarted node leads its share", is_even).await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_quorum_is_not_ready() {
     let mut cluster = Cluster::start(&[("us", 3)], 2).await;
     for node in &mut cluster.nodes[..2] {
@@ -55,4 +38,26 @@ async fn a_node_without_a_quorum_is_not_ready() {
     cluster.nodes[0].start().await;
     cluster.wait_ready().await;
     cluster.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn leaders_spread_over_the_nodes_of_a_region() {
+        let mut cluster = Cluster::start(&[("us", 3)], 16).await;
+        let client = cluster.client("us").await;
+        let is_even = async || {
+            let counts = leaderships(&client).await;
+            counts.len() == 3 && counts.values().all(|&led| led <= 6)
+        };
+        wait_until("no node leads more than 6 of 16 shards", is_even).await;
+
+        cluster.node("us").stop().await;
+        wait_until("two nodes lead all shards", async || leaderships(&client).await.len() == 2)
+            .await;
+        cluster.node("us").start().await;
+        wait_until("the restarted node leads its share", is_even).await;
+        cluster.stop().await;
+    }
 }

@@ -59,40 +59,6 @@ async fn start(shards: u16) -> Cluster {
     cluster
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_is_complete_although_its_shard_moves_during_the_export() {
-    let (cluster, files) = (start(2).await, TempDir::new().unwrap());
-    let (shard, keys) = (cluster.data_shards()[0], cluster.client("us").await.namespace("default"));
-    // More than the buffers on the way take.
-    for (seed, key) in (0..).zip(cluster.keys_in(shard, "k", 40)) {
-        keys.put(key, random_bytes(seed, 600 << 10)).await.unwrap();
-    }
-    let (place, log) = (files.path().join("backups"), files.path().join("log"));
-    let mut backup = Box::pin(create_backup(&cluster.nodes[1], &place, &log));
-    let begun = poll_fn(|context| match has_begun_export(&cluster.nodes[0]) {
-        true => Poll::Ready(()),
-        false => backup.as_mut().poll(context).map(|exit| panic!("ended with {exit:?}")),
-    });
-    in_time("the export has begun", begun).await;
-    let mut service = BackupServiceClient::new(channel(&cluster.nodes[1]).await);
-    let request = pb::ExportShardRequest {
-        shard: shard.0.into(),
-        keeps_policies: true,
-        ..Default::default()
-    };
-    let mut relayed = service.export_shard(request).await.unwrap().into_inner();
-
-    cluster.move_replica(shard, 0, 1).await;
-
-    assert_eq!(reason(&first_error(&mut relayed).await), "NO_LEADER");
-    let (exit, log) = (backup.await, std::fs::read_to_string(&log).unwrap());
-    assert_eq!(exit, Exit::Ok, "{log}");
-    assert!(log.contains("reading the shard again"), "{log}");
-    assert!(log.contains(&format!("shard {shard}: 40 records")), "{log}");
-    tombolo("backup verify").arg(&place).await.succeeds();
-    cluster.stop().await;
-}
-
 mod slow {
     use super::*;
 
@@ -156,6 +122,41 @@ mod slow {
             refusal.to_string().contains(&format!("shard {} has data", shards[1])),
             "{refusal}"
         );
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_backup_is_complete_although_its_shard_moves_during_the_export() {
+        let (cluster, files) = (start(2).await, TempDir::new().unwrap());
+        let (shard, keys) =
+            (cluster.data_shards()[0], cluster.client("us").await.namespace("default"));
+        // More than the buffers on the way take.
+        for (seed, key) in (0..).zip(cluster.keys_in(shard, "k", 40)) {
+            keys.put(key, random_bytes(seed, 600 << 10)).await.unwrap();
+        }
+        let (place, log) = (files.path().join("backups"), files.path().join("log"));
+        let mut backup = Box::pin(create_backup(&cluster.nodes[1], &place, &log));
+        let begun = poll_fn(|context| match has_begun_export(&cluster.nodes[0]) {
+            true => Poll::Ready(()),
+            false => backup.as_mut().poll(context).map(|exit| panic!("ended with {exit:?}")),
+        });
+        in_time("the export has begun", begun).await;
+        let mut service = BackupServiceClient::new(channel(&cluster.nodes[1]).await);
+        let request = pb::ExportShardRequest {
+            shard: shard.0.into(),
+            keeps_policies: true,
+            ..Default::default()
+        };
+        let mut relayed = service.export_shard(request).await.unwrap().into_inner();
+
+        cluster.move_replica(shard, 0, 1).await;
+
+        assert_eq!(reason(&first_error(&mut relayed).await), "NO_LEADER");
+        let (exit, log) = (backup.await, std::fs::read_to_string(&log).unwrap());
+        assert_eq!(exit, Exit::Ok, "{log}");
+        assert!(log.contains("reading the shard again"), "{log}");
+        assert!(log.contains(&format!("shard {shard}: 40 records")), "{log}");
+        tombolo("backup verify").arg(&place).await.succeeds();
         cluster.stop().await;
     }
 }

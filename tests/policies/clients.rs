@@ -213,39 +213,6 @@ async fn a_causal_read_leaves_a_holder_that_lacks_what_the_session_has_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_returns_only_to_a_region_that_has_its_writes() {
-    let mut setup = Proxied::start(&["us", "eu"]).await;
-    let keys = setup.client(&["us", "eu"]).await.namespace("default");
-    setup.wait_until_written_in("us", &keys).await;
-    setup.world.cluster.node("us").stop().await;
-    setup.world.cut("us", "eu");
-    // More than the client keeps without a join.
-    for number in 0..300 {
-        keys.put(format!("photo/{number}"), "v").await.unwrap();
-    }
-    setup.world.cluster.start_region("us").await;
-    for _ in 0..50 {
-        assert!(keys.get("photo/0").await.unwrap().value().is_some());
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-
-    setup.world.heal();
-    in_time("the busy client returns", async {
-        for number in 0.. {
-            let written = keys.put("last", format!("{number}")).await.unwrap();
-            let got = keys.get("last").await.unwrap();
-            assert_eq!(got.versions[0].dot, written.dot);
-            if got.versions[0].origin_region == "us" {
-                break;
-            }
-        }
-    })
-    .await;
-    assert_eq!(keys.scan().prefix("photo/").count().await.unwrap(), 300);
-    setup.world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_leaves_an_isolated_region() {
     let setup = Proxied::start(&["us", "eu", "ap"]).await;
     let mut policy = held_by_all();
@@ -466,5 +433,42 @@ async fn a_wrong_list_of_regions_is_refused() {
         let config = ClientConfig { regions, endpoints, deadline: SHORT, ..Default::default() };
         let error = Client::connect(config).await.unwrap_err();
         assert!(error.to_string().contains(cause), "{error}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_client_returns_only_to_a_region_that_has_its_writes() {
+        let mut setup = Proxied::start(&["us", "eu"]).await;
+        let keys = setup.client(&["us", "eu"]).await.namespace("default");
+        setup.wait_until_written_in("us", &keys).await;
+        setup.world.cluster.node("us").stop().await;
+        setup.world.cut("us", "eu");
+        // More than the client keeps without a join.
+        for number in 0..300 {
+            keys.put(format!("photo/{number}"), "v").await.unwrap();
+        }
+        setup.world.cluster.start_region("us").await;
+        for _ in 0..50 {
+            assert!(keys.get("photo/0").await.unwrap().value().is_some());
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+
+        setup.world.heal();
+        in_time("the busy client returns", async {
+            for number in 0.. {
+                let written = keys.put("last", format!("{number}")).await.unwrap();
+                let got = keys.get("last").await.unwrap();
+                assert_eq!(got.versions[0].dot, written.dot);
+                if got.versions[0].origin_region == "us" {
+                    break;
+                }
+            }
+        })
+        .await;
+        assert_eq!(keys.scan().prefix("photo/").count().await.unwrap(), 300);
+        setup.world.stop().await;
     }
 }

@@ -68,56 +68,6 @@ fn erased_nodes(progress: &pb::RegionProgress) -> Vec<u64> {
     progress.nodes.iter().filter(|it| it.erased).map(|it| it.node_id).collect()
 }
 
-/// A node is down during the erasure. The proof waits for it, and afterwards no file of any
-/// node contains a marker. Other namespaces keep their data, also after a restart.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_proof_waits_for_a_node_that_is_down_and_then_no_file_has_the_data() {
-    let mut world = World::start_with(&[("us", 1), ("ap", 3)], |_| {}).await;
-    world.create("orders", pb::Rule::Lww, held_by_all()).await;
-    let (mut erased, mut kept) = (Markers::default(), Markers::default());
-    erased.write(&world.client("us"), "orders").await;
-    kept.write(&world.client("us"), "default").await;
-    for namespace in ["orders", "default"] {
-        wait_until_equal(&world.client("us"), &world.client("ap"), namespace).await;
-    }
-    erased.write(&world.client("ap"), "orders").await;
-    for id in 1..=3 {
-        restart(&mut world, "ap", id).await;
-        let config = node(&mut world, "ap", id).config.clone();
-        erased.assert_found_in(&world, &config);
-    }
-
-    node(&mut world, "ap", 3).stop().await;
-    world.update("orders", held_by(&["us"])).await.unwrap();
-    let two = |progress: &pb::RegionProgress| erased_nodes(progress) == [1, 2];
-    let progress = world.wait_for_progress(("us", "ap"), "orders", two).await;
-    assert!(!progress.finished && progress.nodes.len() == 3, "{progress:?}");
-    let down = node(&mut world, "ap", 3).config.clone();
-    erased.assert_found_in(&world, &down);
-    let files = erased.files(&world, "ap");
-    assert!(files.iter().all(|path| path.starts_with(&down.data_dir)), "{files:?}");
-
-    node(&mut world, "ap", 3).start().await;
-    world.wait_finished("orders").await;
-    erased.assert_gone(&world, "ap");
-    let proof = world.wait_for_progress(("us", "ap"), "orders", |it| it.finished).await.nodes;
-    assert_eq!(proof.len(), 3);
-    assert!(proof.iter().all(|it| it.erased && it.erase_time.is_some()), "{proof:?}");
-    assert!(proof.iter().all(|it| it.freed_bytes > 0), "{proof:?}");
-    assert_eq!(values(&world.client("us"), "orders").await.len(), 16);
-
-    kept.write(&world.client("ap"), "default").await;
-    for id in 1..=3 {
-        restart(&mut world, "ap", id).await;
-    }
-    wait_until_equal(&world.client("us"), &world.client("ap"), "default").await;
-    assert_eq!(values(&world.client("ap"), "default").await.len(), 16);
-    erased.assert_gone(&world, "ap");
-    let again = world.wait_for_progress(("us", "ap"), "orders", |_| true).await;
-    assert_eq!(again.nodes, proof, "a restart does not repeat the purge");
-    world.stop().await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_purge_waits_for_an_old_snapshot_continues_after_a_restart_and_follows_each_erasure() {
     let mut world = World::start_with(&[("us", 1), ("ap", 1)], |_| {}).await;
@@ -335,6 +285,56 @@ mod slow {
         }
         assert_eq!(world.status("us", "n0").await.unwrap_err().code(), tonic::Code::NotFound);
         assert!(world.status("us", "n1").await.unwrap().finished);
+        world.stop().await;
+    }
+
+    /// A node is down during the erasure. The proof waits for it, and afterwards no file of any
+    /// node contains a marker. Other namespaces keep their data, also after a restart.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_proof_waits_for_a_node_that_is_down_and_then_no_file_has_the_data() {
+        let mut world = World::start_with(&[("us", 1), ("ap", 3)], |_| {}).await;
+        world.create("orders", pb::Rule::Lww, held_by_all()).await;
+        let (mut erased, mut kept) = (Markers::default(), Markers::default());
+        erased.write(&world.client("us"), "orders").await;
+        kept.write(&world.client("us"), "default").await;
+        for namespace in ["orders", "default"] {
+            wait_until_equal(&world.client("us"), &world.client("ap"), namespace).await;
+        }
+        erased.write(&world.client("ap"), "orders").await;
+        for id in 1..=3 {
+            restart(&mut world, "ap", id).await;
+            let config = node(&mut world, "ap", id).config.clone();
+            erased.assert_found_in(&world, &config);
+        }
+
+        node(&mut world, "ap", 3).stop().await;
+        world.update("orders", held_by(&["us"])).await.unwrap();
+        let two = |progress: &pb::RegionProgress| erased_nodes(progress) == [1, 2];
+        let progress = world.wait_for_progress(("us", "ap"), "orders", two).await;
+        assert!(!progress.finished && progress.nodes.len() == 3, "{progress:?}");
+        let down = node(&mut world, "ap", 3).config.clone();
+        erased.assert_found_in(&world, &down);
+        let files = erased.files(&world, "ap");
+        assert!(files.iter().all(|path| path.starts_with(&down.data_dir)), "{files:?}");
+
+        node(&mut world, "ap", 3).start().await;
+        world.wait_finished("orders").await;
+        erased.assert_gone(&world, "ap");
+        let proof = world.wait_for_progress(("us", "ap"), "orders", |it| it.finished).await.nodes;
+        assert_eq!(proof.len(), 3);
+        assert!(proof.iter().all(|it| it.erased && it.erase_time.is_some()), "{proof:?}");
+        assert!(proof.iter().all(|it| it.freed_bytes > 0), "{proof:?}");
+        assert_eq!(values(&world.client("us"), "orders").await.len(), 16);
+
+        kept.write(&world.client("ap"), "default").await;
+        for id in 1..=3 {
+            restart(&mut world, "ap", id).await;
+        }
+        wait_until_equal(&world.client("us"), &world.client("ap"), "default").await;
+        assert_eq!(values(&world.client("ap"), "default").await.len(), 16);
+        erased.assert_gone(&world, "ap");
+        let again = world.wait_for_progress(("us", "ap"), "orders", |_| true).await;
+        assert_eq!(again.nodes, proof, "a restart does not repeat the purge");
         world.stop().await;
     }
 }

@@ -167,34 +167,6 @@ async fn a_detached_disk_or_backup_writes_every_namespace_alone() {
     cluster.stop().await;
 }
 
-#[tokio::test]
-async fn a_detached_disk_finishes_its_split_alone_and_stays_encrypted() {
-    for step in [SplitStep::Seal, SplitStep::Replace] {
-        let mut cluster = Cluster::start_configured(&US_AND_EU, 1, encrypted).await;
-        cluster.wait_for_newest_level().await;
-        let value = marker();
-        cluster.command("us", &format!("put k {value} --ack-regions 1")).await.succeeds();
-        cluster.suspend_splits_before("eu", Some(step));
-        cluster.begin_split(2).await;
-        cluster.wait_until_suspended("eu").await;
-        let image = cluster.node("eu").stop_and_back_up().await;
-        cluster.start_region("eu").await;
-
-        let mut copy = detached(&mut cluster, image.clone());
-        let client = copy.client().await;
-        wait_for_membership(&client, "us", Membership::Removed).await;
-        copy.command("ctl shards split 2 --wait --timeout 60s").await.succeeds();
-        copy.command("get k -o raw").await.shows(&value);
-        copy.command("put k fake").await.succeeds();
-        copy.kill().await;
-        assert_eq!(files_with(&image, None, &[&value]), [] as [PathBuf; 0]);
-
-        cluster.wait_for_split("eu", 2).await;
-        cluster.command("eu", "get k -o raw").await.shows(&value);
-        cluster.stop().await;
-    }
-}
-
 /// Starts a server, and expects the code after which the systemd unit does not restart it.
 async fn assert_refused(data_dir: &Path, arguments: &str, problem: &str) {
     let mut unit = include_str!("../../packaging/tombolo.service").lines();
@@ -246,4 +218,36 @@ async fn a_copy_of_a_node_never_takes_the_place_of_its_running_original() {
     assert_eq!(addresses, [copy.address(), String::new()]);
     copy.kill().await;
     assert_refused(&image, &listen, "belongs to cluster `staging`").await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_detached_disk_finishes_its_split_alone_and_stays_encrypted() {
+        for step in [SplitStep::Seal, SplitStep::Replace] {
+            let mut cluster = Cluster::start_configured(&US_AND_EU, 1, encrypted).await;
+            cluster.wait_for_newest_level().await;
+            let value = marker();
+            cluster.command("us", &format!("put k {value} --ack-regions 1")).await.succeeds();
+            cluster.suspend_splits_before("eu", Some(step));
+            cluster.begin_split(2).await;
+            cluster.wait_until_suspended("eu").await;
+            let image = cluster.node("eu").stop_and_back_up().await;
+            cluster.start_region("eu").await;
+
+            let mut copy = detached(&mut cluster, image.clone());
+            let client = copy.client().await;
+            wait_for_membership(&client, "us", Membership::Removed).await;
+            copy.command("ctl shards split 2 --wait --timeout 60s").await.succeeds();
+            copy.command("get k -o raw").await.shows(&value);
+            copy.command("put k fake").await.succeeds();
+            copy.kill().await;
+            assert_eq!(files_with(&image, None, &[&value]), [] as [PathBuf; 0]);
+
+            cluster.wait_for_split("eu", 2).await;
+            cluster.command("eu", "get k -o raw").await.shows(&value);
+            cluster.stop().await;
+        }
+    }
 }

@@ -39,6 +39,11 @@ const JOINED: usize = 1;
 const REPLACING: usize = 2;
 const ROLES: [usize; 3] = [FIRST, JOINED, REPLACING];
 
+/// The roles that a long history damages in turn. Only the first node could take itself for a new region.
+fn victims() -> impl Iterator<Item = usize> {
+    ROLES.into_iter().take(tombolo_testing::sized(1, ROLES.len()))
+}
+
 struct Region {
     nodes: Vec<Server>,
     ids: [u64; 3],
@@ -208,7 +213,7 @@ impl Region {
 #[tokio::test]
 async fn every_node_restores_damaged_data() {
     let mut region = Region::start().await;
-    for role in ROLES {
+    for role in victims() {
         // The data of this shard lists the nodes.
         region.flip_bit(role, catalog_shard()).await;
         region.restore(role).await;
@@ -232,7 +237,7 @@ async fn every_node_restores_damaged_data() {
 #[tokio::test]
 async fn every_node_mends_a_damaged_log_and_can_be_replaced_if_that_is_impossible() {
     let mut region = Region::start().await;
-    for role in ROLES {
+    for role in victims() {
         let damage = async |node: &mut Server, at: usize, bits: u8| {
             node.kill().await;
             let segment = files(&node.data_dir.join("raft"), "log").into_iter().min();
@@ -265,39 +270,6 @@ async fn every_node_mends_a_damaged_log_and_can_be_replaced_if_that_is_impossibl
         }
         region.replace_disk(role).await;
     }
-}
-
-#[tokio::test]
-async fn a_whole_region_returns_from_old_disk_images() {
-    let mut region = Region::start().await;
-    let links = region.nodes.iter().map(Server::link).collect();
-    let ap = region.nodes[FIRST].add_region(region.data.path().join("ap"), links, &region.client);
-    let ap = ap.await;
-    let other = ap.client().await;
-    let image = |node: &Server| node.data_dir.with_extension("image");
-    for node in &mut region.nodes {
-        node.kill().await;
-        copy_dir(&node.data_dir, &image(node));
-    }
-    region.nodes.iter_mut().for_each(|node| node.start_again(&[]));
-    region.write().await;
-    for key in &region.acknowledged {
-        wait_until("the other region follows", async || serves(&ap, key).await).await;
-    }
-
-    for node in &mut region.nodes {
-        node.kill().await;
-        fs::remove_dir_all(&node.data_dir).expect("removed");
-        fs::rename(image(node), &node.data_dir).expect("moved");
-    }
-    region.nodes.iter_mut().for_each(|node| node.start_again(&[]));
-    wait_until("the region detects its loss", async || {
-        region.nodes.iter().any(|node| node.log().contains("ctl region recover"))
-    })
-    .await;
-    other.admin().recover_region("main").await.expect("decided");
-    wait_for_membership(&other, "main", Membership::Active).await;
-    region.check().await;
 }
 
 mod slow {
@@ -357,5 +329,39 @@ mod slow {
             }
             region.replace_disk(role).await;
         }
+    }
+
+    #[tokio::test]
+    async fn a_whole_region_returns_from_old_disk_images() {
+        let mut region = Region::start().await;
+        let links = region.nodes.iter().map(Server::link).collect();
+        let ap =
+            region.nodes[FIRST].add_region(region.data.path().join("ap"), links, &region.client);
+        let ap = ap.await;
+        let other = ap.client().await;
+        let image = |node: &Server| node.data_dir.with_extension("image");
+        for node in &mut region.nodes {
+            node.kill().await;
+            copy_dir(&node.data_dir, &image(node));
+        }
+        region.nodes.iter_mut().for_each(|node| node.start_again(&[]));
+        region.write().await;
+        for key in &region.acknowledged {
+            wait_until("the other region follows", async || serves(&ap, key).await).await;
+        }
+
+        for node in &mut region.nodes {
+            node.kill().await;
+            fs::remove_dir_all(&node.data_dir).expect("removed");
+            fs::rename(image(node), &node.data_dir).expect("moved");
+        }
+        region.nodes.iter_mut().for_each(|node| node.start_again(&[]));
+        wait_until("the region detects its loss", async || {
+            region.nodes.iter().any(|node| node.log().contains("ctl region recover"))
+        })
+        .await;
+        other.admin().recover_region("main").await.expect("decided");
+        wait_for_membership(&other, "main", Membership::Active).await;
+        region.check().await;
     }
 }

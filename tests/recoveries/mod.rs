@@ -159,7 +159,7 @@ macro_rules! row {
     };
 }
 
-row!(images, Images: prepared_split, policies; commits, sealed_split, replica_move, repair);
+row!(images, Images: policies; commits, prepared_split, sealed_split, replica_move, repair);
 row!(written_images, WrittenImages: ; commits, prepared_split, sealed_split, replica_move, policies, repair);
 row!(backup, Backup: ; commits, prepared_split, sealed_split, replica_move, policies, repair);
 row!(majority, Majority: commits; prepared_split, sealed_split, replica_move, policies, repair);

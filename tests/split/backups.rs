@@ -96,41 +96,6 @@ async fn a_backup_from_the_middle_of_a_split_is_restored_with_equal_roots() {
     new.stop().await;
 }
 
-/// Recovers eu from a backup from before a split, and then from one after it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deletions_stay_deleted_in_a_region_that_is_restored_in_a_split_cluster() {
-    let mut cluster = Cluster::start_configured(&US_AND_EU, 3, frequent_cleanup).await;
-    cluster.wait_for_newest_level().await;
-    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-    fill(&eu, "default").await;
-    let before = TempDir::new().unwrap();
-    cluster.command("eu", "backup create").arg(before.path()).await.succeeds();
-    cluster.split(6).await;
-    wait_for_keys(&us, "default", 24).await;
-    let (after, _) = back_up(&cluster).await;
-    for number in 0..12 {
-        us.namespace("default").delete(format!("k{number}")).await.unwrap();
-    }
-    wait_until_no_tombstones(&[&us, &eu]).await;
-    let expected = values(&us, "default").await;
-
-    for place in [&before, &after] {
-        let node = cluster.node("eu");
-        node.stop().await;
-        std::fs::remove_dir_all(&node.config.data_dir).unwrap();
-        node.config.join = true;
-        node.start().await;
-        cluster.command("eu", "backup restore").arg(place.path()).await.succeeds();
-        us.admin().recover_region("eu").await.unwrap();
-        wait_for_membership(&us, "eu", pb::Membership::Active).await;
-        cluster.wait_for_split("eu", 6).await;
-        for region in ["eu", "us"] {
-            assert_eq!(values(&cluster.client(region).await, "default").await, expected);
-        }
-    }
-    cluster.stop().await;
-}
-
 /// Until it is recovered, its catalog has none of the restored namespaces.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_that_splits_between_its_restore_and_its_recovery_keeps_each_value_whole() {
@@ -309,5 +274,40 @@ mod slow {
         new.wait_ready().await;
         assert_eq!(ledger(&new.client("us").await).await, expected);
         new.stop().await;
+    }
+
+    /// Recovers eu from a backup from before a split, and then from one after it.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn deletions_stay_deleted_in_a_region_that_is_restored_in_a_split_cluster() {
+        let mut cluster = Cluster::start_configured(&US_AND_EU, 3, frequent_cleanup).await;
+        cluster.wait_for_newest_level().await;
+        let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+        fill(&eu, "default").await;
+        let before = TempDir::new().unwrap();
+        cluster.command("eu", "backup create").arg(before.path()).await.succeeds();
+        cluster.split(6).await;
+        wait_for_keys(&us, "default", 24).await;
+        let (after, _) = back_up(&cluster).await;
+        for number in 0..12 {
+            us.namespace("default").delete(format!("k{number}")).await.unwrap();
+        }
+        wait_until_no_tombstones(&[&us, &eu]).await;
+        let expected = values(&us, "default").await;
+
+        for place in [&before, &after] {
+            let node = cluster.node("eu");
+            node.stop().await;
+            std::fs::remove_dir_all(&node.config.data_dir).unwrap();
+            node.config.join = true;
+            node.start().await;
+            cluster.command("eu", "backup restore").arg(place.path()).await.succeeds();
+            us.admin().recover_region("eu").await.unwrap();
+            wait_for_membership(&us, "eu", pb::Membership::Active).await;
+            cluster.wait_for_split("eu", 6).await;
+            for region in ["eu", "us"] {
+                assert_eq!(values(&cluster.client(region).await, "default").await, expected);
+            }
+        }
+        cluster.stop().await;
     }
 }

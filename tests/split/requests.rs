@@ -111,16 +111,6 @@ async fn callers_that_never_retry_see_no_error_and_each_addition_counts_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn puts_wait_for_no_timer_when_their_shard_is_sealed() {
-    let cluster = Cluster::start_configured(&[("us", 3)], 2, fixed_leaders).await;
-    cluster.wait_for_placement("us").await;
-    cluster.speed_up_disk_and_network();
-    let (key, limit) = (key_in(&cluster, cluster.data_shards()[0].0), Duration::from_millis(3));
-    cluster.assert_puts_wait_at_most(limit, &key, Box::pin(cluster.split(4))).await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_addition_and_a_repeated_commit_over_both_children_return_their_first_results() {
     // `tests/commits` has the same with other counters, for which the new commit is accepted.
     let cluster = Cluster::start(&[("us", 1)], 1).await;
@@ -319,6 +309,16 @@ mod slow {
         writer.flush().await.unwrap();
         let outcome = deleter.namespace("default").delete_prefix("k").await.unwrap();
         assert_eq!((outcome.deleted, values(&loader, "default").await.len()), (100, 0));
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn puts_wait_for_no_timer_when_their_shard_is_sealed() {
+        let cluster = Cluster::start_configured(&[("us", 3)], 2, fixed_leaders).await;
+        cluster.wait_for_placement("us").await;
+        cluster.speed_up_disk_and_network();
+        let (key, limit) = (key_in(&cluster, cluster.data_shards()[0].0), Duration::from_millis(3));
+        cluster.assert_puts_wait_at_most(limit, &key, Box::pin(cluster.split(4))).await;
         cluster.stop().await;
     }
 }

@@ -12,7 +12,9 @@ fn harness(line: &str) -> String {
 fn generated_histories_are_valid_and_replay() {
     // The seed 2 has three nodes with TLS and encrypted files. The seed 1 has three regions.
     let (first, runs) = sized((seed() + 1, 1), (seed(), 10));
-    let printed = harness(&format!("generate --seed {first} --runs {runs} --keep-whole --twice"));
+    let size = sized("--light", "");
+    let printed =
+        harness(&format!("generate --seed {first} --runs {runs} --keep-whole --twice {size}"));
     assert!(printed.contains(&format!("valid: {runs} runs")), "{printed}");
 }
 

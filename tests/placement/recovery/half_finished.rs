@@ -89,16 +89,6 @@ async fn a_start_from_images_ends_the_incarnation() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_forced_recovery_ends_the_incarnation() {
-    let mut half = HalfFinished::recovery(3).await;
-    let cluster = &mut half.world.cluster;
-    lose(cluster, &[2, 3]).await;
-    let lost = [2, 3].map(|index| cluster.nodes[index].id().0);
-    cluster.client("eu").await.admin().recover_shards(request(&lost)).await.unwrap();
-    half.assert_finished_by(RECOVER).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_whose_sources_are_lost_recovers_itself() {
     let mut world = World::start().await;
     world.create("own", Rule::Lww, held_by(&["eu"])).await;
@@ -186,6 +176,16 @@ mod slow {
         let mut half =
             HalfFinished::start(1, &["ctl region fence eu --yes", "ctl region add eu"]).await;
         half.start_from_image().await;
+        half.assert_finished_by(RECOVER).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_forced_recovery_ends_the_incarnation() {
+        let mut half = HalfFinished::recovery(3).await;
+        let cluster = &mut half.world.cluster;
+        lose(cluster, &[2, 3]).await;
+        let lost = [2, 3].map(|index| cluster.nodes[index].id().0);
+        cluster.client("eu").await.admin().recover_shards(request(&lost)).await.unwrap();
         half.assert_finished_by(RECOVER).await;
     }
 }

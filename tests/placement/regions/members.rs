@@ -49,35 +49,6 @@ async fn a_placed_region_is_active_only_when_all_its_shards_are_seeded() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fenced_region_starts_over_and_its_writes_for_review_move_with_their_shard() {
-    let (world, leader) = start(&REGIONS).await;
-    world.create(NAME, pb::Rule::Lww, held_by_all()).await;
-    let (cluster, us, eu) = (&world.cluster, world.client("us"), world.client("eu"));
-    world.cut_off("eu");
-    for (lost, kept) in keys("eu-").into_iter().zip(keys("us-")) {
-        eu.namespace(NAME).put(lost, "v").await.unwrap();
-        us.namespace(NAME).put(kept, "v").await.unwrap();
-    }
-    us.admin().fence_region("eu").await.unwrap();
-    cluster.nodes[0].wait_for_passes("membership", 1).await;
-    world.heal();
-    wait_for_puts(&cluster.nodes[leader], "default", "REGION_FENCED").await;
-
-    us.admin().add_region("eu", 0, vec![]).await.unwrap();
-    wait_for_membership(&us, "eu", Membership::Active).await;
-    let found = values(&eu, NAME).await;
-    assert_eq!((found.len(), found), (2, values(&us, NAME).await));
-    world.wait_finished(NAME).await;
-
-    cluster.move_replica(data_shard(), cluster.hosts("eu", data_shard())[0], leader).await;
-    cluster.make_leader_of(data_shard(), leader).await;
-    let listed = all_reviews(&eu, Some(NAME)).await;
-    assert_eq!(listed.reviews.len(), 2, "{listed:?}");
-    eu.namespace(NAME).put(key_in(data_shard(), "new-"), "v").ack_regions(1).await.unwrap();
-    world.stop().await;
-}
-
 mod slow {
     use super::*;
 
@@ -290,6 +261,35 @@ mod slow {
             eu.admin().dismiss_reviews(NAME, list().await).await.is_ok() && list().await.is_empty()
         })
         .await;
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_fenced_region_starts_over_and_its_writes_for_review_move_with_their_shard() {
+        let (world, leader) = start(&REGIONS).await;
+        world.create(NAME, pb::Rule::Lww, held_by_all()).await;
+        let (cluster, us, eu) = (&world.cluster, world.client("us"), world.client("eu"));
+        world.cut_off("eu");
+        for (lost, kept) in keys("eu-").into_iter().zip(keys("us-")) {
+            eu.namespace(NAME).put(lost, "v").await.unwrap();
+            us.namespace(NAME).put(kept, "v").await.unwrap();
+        }
+        us.admin().fence_region("eu").await.unwrap();
+        cluster.nodes[0].wait_for_passes("membership", 1).await;
+        world.heal();
+        wait_for_puts(&cluster.nodes[leader], "default", "REGION_FENCED").await;
+
+        us.admin().add_region("eu", 0, vec![]).await.unwrap();
+        wait_for_membership(&us, "eu", Membership::Active).await;
+        let found = values(&eu, NAME).await;
+        assert_eq!((found.len(), found), (2, values(&us, NAME).await));
+        world.wait_finished(NAME).await;
+
+        cluster.move_replica(data_shard(), cluster.hosts("eu", data_shard())[0], leader).await;
+        cluster.make_leader_of(data_shard(), leader).await;
+        let listed = all_reviews(&eu, Some(NAME)).await;
+        assert_eq!(listed.reviews.len(), 2, "{listed:?}");
+        eu.namespace(NAME).put(key_in(data_shard(), "new-"), "v").ack_regions(1).await.unwrap();
         world.stop().await;
     }
 }

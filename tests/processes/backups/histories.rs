@@ -314,15 +314,6 @@ async fn a_split_does_not_wait_for_an_interrupted_restore_after_a_recovery() {
     interrupt_restore(&["ctl shards split 4 --yes", "ctl region recover eu --wait"]).await;
 }
 
-#[tokio::test]
-async fn a_split_does_not_wait_for_an_interrupted_restore_after_a_readmission() {
-    let split = "ctl shards split 8 --yes --wait";
-    interrupt_restore(&["ctl region fence eu --yes", split, "ctl region add eu --wait"]).await;
-    // Only the catalog's shard then learns of the fence.
-    let add = "ctl region add eu --wait";
-    interrupt_restore(&[STOP_EU, "ctl region fence eu --yes", split, START_EU, add]).await;
-}
-
 const STOP_EU: &str = "stop";
 const START_EU: &str = "start, and hear of the fence";
 
@@ -474,4 +465,17 @@ async fn a_region_whose_writes_are_not_pulled_is_unhealthy() {
     us.client.admin().resume_link("eu").await.expect("resumed");
     us.wait_until_healthy().await;
     eu.wait_until_healthy().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_split_does_not_wait_for_an_interrupted_restore_after_a_readmission() {
+        let split = "ctl shards split 8 --yes --wait";
+        interrupt_restore(&["ctl region fence eu --yes", split, "ctl region add eu --wait"]).await;
+        // Only the catalog's shard then learns of the fence.
+        let add = "ctl region add eu --wait";
+        interrupt_restore(&[STOP_EU, "ctl region fence eu --yes", split, START_EU, add]).await;
+    }
 }

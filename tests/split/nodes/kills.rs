@@ -45,11 +45,6 @@ async fn start_region(dir: &Path, is_encrypted: bool) -> Vec<Server> {
     servers
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_split_ends_and_loses_nothing_if_all_nodes_are_killed_after_each_step() {
-    Box::pin(kill_after_each_step(false, None)).await;
-}
-
 /// The node that logs the line `absence` stays down until the split is finished.
 async fn kill_after_each_step(is_encrypted: bool, absence: Option<&str>) {
     let dir = tempfile::tempdir().unwrap();
@@ -138,5 +133,10 @@ mod slow {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_node_that_is_killed_at_the_seal_and_returns_after_the_split_gets_all_keys() {
         Box::pin(kill_after_each_step(false, Some("sealed a shard"))).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_split_ends_and_loses_nothing_if_all_nodes_are_killed_after_each_step() {
+        Box::pin(kill_after_each_step(false, None)).await;
     }
 }
