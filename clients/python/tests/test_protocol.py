@@ -272,6 +272,17 @@ def test_one_acknowledgement_may_answer_several_probes(
     eventually(lambda: connection.ping_sent_at is None)
 
 
+def test_waiting_calls_leave_the_connection_to_its_reader_until_a_ping_is_due(
+    db: tombolo.Client, pool: ThreadPoolExecutor
+) -> None:
+    db.get("k")
+    connection = db._scope.router.route().channel._connection
+    connection.ping(0)
+    eventually(lambda: connection.ping_sent_at is None)
+    with connection._lock:
+        pool.submit(connection.ping, 10 * PATIENCE).result(PATIENCE)
+
+
 @pytest.mark.parametrize("limit", ["sync", "asyncio", "wait_for"])
 def test_forgotten_connections_fail_only_one_call(
     node: Node, connect: Connect, monkeypatch: pytest.MonkeyPatch, limit: str

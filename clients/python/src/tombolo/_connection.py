@@ -192,10 +192,15 @@ class Connection:
 
     def ping(self, age_max: float) -> None:
         """Pings the node, unless a ping is under way or recent."""
-        self._change(lambda: self._send_ping(age_max))
+        # Every waiting call asks. If all took the lock, thousands of threads would keep the replies from being read.
+        if self._is_ping_due(age_max):
+            self._change(lambda: self._send_ping(age_max))
+
+    def _is_ping_due(self, age_max: float) -> bool:
+        return not self.error and self.ping_sent_at is None and monotonic() - self._pinged_at >= age_max
 
     def _send_ping(self, age_max: float) -> None:
-        if self.error or self.ping_sent_at is not None or monotonic() - self._pinged_at < age_max:
+        if not self._is_ping_due(age_max):
             return
         self.ping_sent_at = self._pinged_at = monotonic()
         if self._farewell is None and len(self._calls) < self._h2.remote_settings.max_concurrent_streams:
