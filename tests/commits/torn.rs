@@ -282,6 +282,106 @@ async fn a_result_waits_for_every_holder_and_a_part_that_changes_nothing_is_not_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_commit_of_a_region_that_is_lost_under_load_after_a_split_is_whole_absent_or_listed() {
+    let configure =
+        |nodes: &mut [TestNode]| nodes.iter_mut().for_each(|it| one_replica(&mut it.config));
+    let (mut cluster, network) = Cluster::start_with_network(&REGIONS, SHARDS, configure).await;
+    cluster.wait_for_newest_level().await;
+    cluster.wait_for_placement("us").await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+    let tree = cluster.nodes[0].running().shards().topology().tree();
+    let children = Vec::from_iter((0..SHARDS).flat_map(|it| tree.children(ShardId(it)).unwrap()));
+    let [near, far] = tree.children(cluster.data_shards()[0]).unwrap();
+    let other = tree.children(cluster.data_shards()[1]).unwrap()[0];
+
+    REGIONS.iter().for_each(|it| cluster.suspend_splits_before(it.0, Some(SplitStep::Seal)));
+    cluster.begin_split(2 * SHARDS).await;
+    wait_until("both regions know that both have prepared", async || {
+        let mut led = running(&cluster).flat_map(|it| it.running().shards().led());
+        led.all(|it| it.peer_regions().unprepared().is_empty())
+    })
+    .await;
+    network.isolate("eu", Partition { one_way: false, reset: true }).unwrap();
+    // The split divides one of its two parts.
+    let early = [near, far, other].map(|id| cluster.keys_in(id, "early-", 1).remove(0));
+    let commit = |keys: &[String]| {
+        keys.iter().fold(eu.namespace("default").commit(), |commit, key| commit.put(key, "v"))
+    };
+    commit(&early).await.unwrap();
+    for (region, _) in REGIONS {
+        cluster.suspend_splits_before(region, None);
+        cluster.wait_for_split(region, 2 * SHARDS).await;
+    }
+    let pair = Pair::separate(&cluster, near, far).await;
+    cluster.nodes[pair.far_host].stop().await;
+    network.heal();
+
+    let keys_of = |number: usize| {
+        let shards = [children[number % 6], children[(number + 1 + number / 6 % 5) % 6]];
+        shards.map(|id| cluster.keys_in(id, &format!("{number}-"), 1).remove(0)).to_vec()
+    };
+    let mut commits = vec![early.to_vec()];
+    pair.wait_for_near_part(&cluster, &us, "early").await;
+    for round in 0..6 {
+        let more = Vec::from_iter((0..15).map(|it| keys_of(15 * round + it)));
+        let work = futures::future::try_join_all(more.iter().map(|it| commit(it).into_future()));
+        let cut = async {
+            if round == 4 {
+                network.isolate("eu", Partition { one_way: false, reset: true }).unwrap();
+            }
+        };
+        tokio::join!(work, cut).0.unwrap();
+        commits.extend(more);
+    }
+    cluster.node("eu").stop().await;
+    cluster.nodes[pair.far_host].start().await;
+    list(&us).await;
+    us.admin().fence_region("eu").await.unwrap();
+
+    let stored = values(&us, "default").await.into_iter();
+    let stored = BTreeSet::from_iter(stored.map(|it| String::from_utf8(it.0).unwrap()));
+    let torn = commits.into_iter().filter(|keys| !keys.iter().all(|it| stored.contains(it)));
+    let applied = BTreeSet::from_iter(torn.flatten().filter(|it| stored.contains(it)));
+    // The change of a divided part has the keys of both children.
+    let listed = &listed_keys(&us).await & &stored;
+    assert!(applied.contains(&early[0]), "{applied:?}");
+    assert_eq!(listed, applied);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_forced_recovery_the_list_has_recent_torn_commits_and_warns_of_older_ones() {
+    let mut cluster = Cluster::start_in_zones(&[""; 3], SHARDS, one_replica).await;
+    let pair = Pair::of(&cluster).await;
+    let us = cluster.client("us").await;
+    set_clocks_back(&cluster);
+    pair.commit(&cluster, &us, "whole").await.unwrap();
+    restart(&mut cluster, 0..3).await;
+    cluster.wait_ready().await;
+    wait_for_results(&cluster, |count| count == 0).await;
+    assert_eq!(list(&us).await, pb::ListIncompleteCommitsResponse::default());
+
+    // Only a node that has never had the shard can start it empty.
+    cluster.join_without_replicas("us").await;
+    set_clocks_back(&cluster);
+    pair.commit(&cluster, &us, "torn").await.unwrap();
+    restart(&mut cluster, (0..4).filter(|&it| it != pair.far_host)).await;
+    pair.wait_for_near_part(&cluster, &us, "torn").await;
+    wait_for_results(&cluster, |count| count == 1).await;
+    let lost = cluster.nodes[pair.far_host].id();
+    let line = format!("ctl shards recover --yes --allow-empty --lost {lost}");
+    cluster.command("us", &line).await.succeeds();
+    cluster.wait_ready().await;
+    wait_for_results(&cluster, |count| count == 1).await;
+    assert_eq!(listed_keys(&us).await, [pair.keys(&cluster, "torn")[0].clone()].into());
+    // The older commit has lost a part, too.
+    assert_eq!(values(&us, "default").await.len(), 2);
+    let notes = cluster.command("us", "ctl region incomplete-commits").await.reports();
+    assert!(notes.contains("this region was recovered"), "{notes}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_list_needs_grants_for_whole_namespaces_and_refuses_bad_input() {
     let mut cluster = Cluster::start(&[("us", 1)], 2).await;
     let (client, mut secrets) = (cluster.client("us").await, Vec::new());
@@ -376,109 +476,6 @@ mod slow {
         cluster.nodes[pair.far_host].start().await;
         let listed = list(&us).await;
         assert!(listed.over_budget_time.is_some() && listed.commits.len() == 32, "{listed:?}");
-        cluster.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn after_a_forced_recovery_the_list_has_recent_torn_commits_and_warns_of_older_ones() {
-        let mut cluster = Cluster::start_in_zones(&[""; 3], SHARDS, one_replica).await;
-        let pair = Pair::of(&cluster).await;
-        let us = cluster.client("us").await;
-        set_clocks_back(&cluster);
-        pair.commit(&cluster, &us, "whole").await.unwrap();
-        restart(&mut cluster, 0..3).await;
-        cluster.wait_ready().await;
-        wait_for_results(&cluster, |count| count == 0).await;
-        assert_eq!(list(&us).await, pb::ListIncompleteCommitsResponse::default());
-
-        // Only a node that has never had the shard can start it empty.
-        cluster.join_without_replicas("us").await;
-        set_clocks_back(&cluster);
-        pair.commit(&cluster, &us, "torn").await.unwrap();
-        restart(&mut cluster, (0..4).filter(|&it| it != pair.far_host)).await;
-        pair.wait_for_near_part(&cluster, &us, "torn").await;
-        wait_for_results(&cluster, |count| count == 1).await;
-        let lost = cluster.nodes[pair.far_host].id();
-        let line = format!("ctl shards recover --yes --allow-empty --lost {lost}");
-        cluster.command("us", &line).await.succeeds();
-        cluster.wait_ready().await;
-        wait_for_results(&cluster, |count| count == 1).await;
-        assert_eq!(listed_keys(&us).await, [pair.keys(&cluster, "torn")[0].clone()].into());
-        // The older commit has lost a part, too.
-        assert_eq!(values(&us, "default").await.len(), 2);
-        let notes = cluster.command("us", "ctl region incomplete-commits").await.reports();
-        assert!(notes.contains("this region was recovered"), "{notes}");
-        cluster.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn each_commit_of_a_region_that_is_lost_under_load_after_a_split_is_whole_absent_or_listed()
-     {
-        let configure =
-            |nodes: &mut [TestNode]| nodes.iter_mut().for_each(|it| one_replica(&mut it.config));
-        let (mut cluster, network) = Cluster::start_with_network(&REGIONS, SHARDS, configure).await;
-        cluster.wait_for_newest_level().await;
-        cluster.wait_for_placement("us").await;
-        let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-        let tree = cluster.nodes[0].running().shards().topology().tree();
-        let children =
-            Vec::from_iter((0..SHARDS).flat_map(|it| tree.children(ShardId(it)).unwrap()));
-        let [near, far] = tree.children(cluster.data_shards()[0]).unwrap();
-        let other = tree.children(cluster.data_shards()[1]).unwrap()[0];
-
-        REGIONS.iter().for_each(|it| cluster.suspend_splits_before(it.0, Some(SplitStep::Seal)));
-        cluster.begin_split(2 * SHARDS).await;
-        wait_until("both regions know that both have prepared", async || {
-            let mut led = running(&cluster).flat_map(|it| it.running().shards().led());
-            led.all(|it| it.peer_regions().unprepared().is_empty())
-        })
-        .await;
-        network.isolate("eu", Partition { one_way: false, reset: true }).unwrap();
-        // The split divides one of its two parts.
-        let early = [near, far, other].map(|id| cluster.keys_in(id, "early-", 1).remove(0));
-        let commit = |keys: &[String]| {
-            keys.iter().fold(eu.namespace("default").commit(), |commit, key| commit.put(key, "v"))
-        };
-        commit(&early).await.unwrap();
-        for (region, _) in REGIONS {
-            cluster.suspend_splits_before(region, None);
-            cluster.wait_for_split(region, 2 * SHARDS).await;
-        }
-        let pair = Pair::separate(&cluster, near, far).await;
-        cluster.nodes[pair.far_host].stop().await;
-        network.heal();
-
-        let keys_of = |number: usize| {
-            let shards = [children[number % 6], children[(number + 1 + number / 6 % 5) % 6]];
-            shards.map(|id| cluster.keys_in(id, &format!("{number}-"), 1).remove(0)).to_vec()
-        };
-        let mut commits = vec![early.to_vec()];
-        pair.wait_for_near_part(&cluster, &us, "early").await;
-        for round in 0..6 {
-            let more = Vec::from_iter((0..15).map(|it| keys_of(15 * round + it)));
-            let work =
-                futures::future::try_join_all(more.iter().map(|it| commit(it).into_future()));
-            let cut = async {
-                if round == 4 {
-                    network.isolate("eu", Partition { one_way: false, reset: true }).unwrap();
-                }
-            };
-            tokio::join!(work, cut).0.unwrap();
-            commits.extend(more);
-        }
-        cluster.node("eu").stop().await;
-        cluster.nodes[pair.far_host].start().await;
-        list(&us).await;
-        us.admin().fence_region("eu").await.unwrap();
-
-        let stored = values(&us, "default").await.into_iter();
-        let stored = BTreeSet::from_iter(stored.map(|it| String::from_utf8(it.0).unwrap()));
-        let torn = commits.into_iter().filter(|keys| !keys.iter().all(|it| stored.contains(it)));
-        let applied = BTreeSet::from_iter(torn.flatten().filter(|it| stored.contains(it)));
-        // The change of a divided part has the keys of both children.
-        let listed = &listed_keys(&us).await & &stored;
-        assert!(applied.contains(&early[0]), "{applied:?}");
-        assert_eq!(listed, applied);
         cluster.stop().await;
     }
 }

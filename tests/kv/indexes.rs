@@ -330,6 +330,34 @@ async fn once_a_get_shows_a_repaired_value_no_query_misses_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unchanged_keys_appear_once_although_shards_split_and_move_during_the_build_and_between_pages()
+ {
+    let mut cluster = Cluster::start_configured(&[("us", 3)], 2, scrubs_often).await;
+    cluster.wait_for_newest_level().await;
+    let (client, spare) = (cluster.client("us").await, cluster.join_without_replicas("us").await);
+    let keys = client.namespace("default");
+    put_all(&keys, numbered("key-", tombolo_testing::sized(1500, 5000))).await;
+    create(&cluster, "default", "dropped", on(&["-/n"])).await;
+    cluster.begin_move(ShardId(1), 0, spare).await;
+    client.admin().create_index("default", "by-n", on(&["/n"])).await.unwrap();
+    cluster.begin_split(4).await;
+    client.admin().drop_index("default", "dropped").await.unwrap();
+    cluster.wait_for_split("us", 4).await;
+    wait_for_index(&client, "default", "by-n").await;
+
+    let first = keys.query("by-n").limit(tombolo_testing::sized(600, 2000)).page().await.unwrap();
+    let shard = cluster.shard_ids("us")[0];
+    let hosts = cluster.hosts("us", shard);
+    cluster.move_replica(shard, hosts[0], (0..4).find(|node| !hosts.contains(node)).unwrap()).await;
+    cluster.split(8).await;
+    let rest = keys.query("by-n").after(first.next.unwrap()).collect().await.unwrap();
+    assert_eq!([names(&first.entries), names(&rest)].concat(), scanned(&keys).await);
+    assert_reason(&keys.query("dropped").collect().await.unwrap_err(), "INDEX_NOT_FOUND");
+    assert_scrubs_pass(&cluster.nodes).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn scrubs_find_a_lost_entry_and_a_lost_record_and_queries_are_exact_after_healing() {
     let (mut cluster, _network) =
         Cluster::start_with_network(&[("us", 3), ("eu", 1)], 1, |nodes| {
@@ -610,39 +638,4 @@ async fn the_commands_manage_indexes_and_a_file_drops_one_only_with_consent() {
     })
     .await;
     cluster.stop().await;
-}
-
-mod slow {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn unchanged_keys_appear_once_although_shards_split_and_move_during_the_build_and_between_pages()
-     {
-        let mut cluster = Cluster::start_configured(&[("us", 3)], 2, scrubs_often).await;
-        cluster.wait_for_newest_level().await;
-        let (client, spare) =
-            (cluster.client("us").await, cluster.join_without_replicas("us").await);
-        let keys = client.namespace("default");
-        put_all(&keys, numbered("key-", 5000)).await;
-        create(&cluster, "default", "dropped", on(&["-/n"])).await;
-        cluster.begin_move(ShardId(1), 0, spare).await;
-        client.admin().create_index("default", "by-n", on(&["/n"])).await.unwrap();
-        cluster.begin_split(4).await;
-        client.admin().drop_index("default", "dropped").await.unwrap();
-        cluster.wait_for_split("us", 4).await;
-        wait_for_index(&client, "default", "by-n").await;
-
-        let first = keys.query("by-n").limit(2000).page().await.unwrap();
-        let shard = cluster.shard_ids("us")[0];
-        let hosts = cluster.hosts("us", shard);
-        cluster
-            .move_replica(shard, hosts[0], (0..4).find(|node| !hosts.contains(node)).unwrap())
-            .await;
-        cluster.split(8).await;
-        let rest = keys.query("by-n").after(first.next.unwrap()).collect().await.unwrap();
-        assert_eq!([names(&first.entries), names(&rest)].concat(), scanned(&keys).await);
-        assert_reason(&keys.query("dropped").collect().await.unwrap_err(), "INDEX_NOT_FOUND");
-        assert_scrubs_pass(&cluster.nodes).await;
-        cluster.stop().await;
-    }
 }

@@ -173,6 +173,49 @@ async fn a_recovery_with_tls_and_grants_ends_although_its_node_restarts_after_ea
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_five_nodes_with_split_shards_only_a_shard_without_survivors_loses_its_data() {
+    let three = |config: &mut Config| config.placement.replicas = Some(3);
+    let mut cluster = Cluster::start_in_zones(&[""; 5], 2, three).await;
+    fill(&cluster.client(US).await).await;
+    cluster.split(4).await;
+    cluster.wait_for_placement(US).await;
+    let map = cluster.nodes[0].running().shards().topology().splits.map();
+    let gone = map.leaves()[0];
+    let lost = cluster.hosts(US, gone);
+    let is_kept = |key: &String| {
+        let shard =
+            map.leaves().iter().find(|it| map.tree().contains(**it, key.as_bytes())).copied();
+        cluster.hosts(US, shard.unwrap()) != lost
+    };
+    let kept = (0..20).map(|it| format!("k{it}")).filter(is_kept).count();
+    assert!((1..20).contains(&kept));
+    lose(&mut cluster, &lost).await;
+    let request = request(&Vec::from_iter(lost.iter().map(|&it| cluster.nodes[it].id().0)));
+    let us = cluster.client(US).await;
+    let refused = us.admin().recover_shards(request.clone()).await.unwrap_err();
+    assert!(refused.to_string().contains("--allow-empty"), "{refused}");
+    us.admin().recover_shards(RecoverShardsRequest { allow_empty: true, ..request }).await.unwrap();
+    cluster.wait_for_placement(US).await;
+    cluster.wait_ready().await;
+    assert_eq!(values(&us, "default").await.len(), kept);
+    fill(&us).await;
+    for node in cluster.nodes.iter().filter(|it| it.node.is_some()) {
+        let keys = node.client().await.namespace("default");
+        let count =
+            async || keys.scan().consistency(Consistency::Local).collect().await.map(|it| it.len());
+        wait_until("every replica has the new writes", async || count().await.ok() == Some(20))
+            .await;
+    }
+    cluster.split(8).await;
+    assert_eq!(values(&us, "default").await.len(), 20);
+    let place = tempfile::tempdir().unwrap();
+    for line in ["backup create .", "backup verify ."] {
+        assert!(cluster.command(US, line).dir(&place).await.is_success());
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_that_loses_two_of_its_first_hosts_is_recovered() {
     let three = |config: &mut Config| config.placement.replicas = Some(3);
     let mut cluster = Cluster::start_in_zones(&[""; 6], 2, three).await;
@@ -196,55 +239,4 @@ async fn a_shard_that_loses_two_of_its_first_hosts_is_recovered() {
     assert_eq!(cluster.hosts(US, shard).len(), 3);
     fill(&us).await;
     cluster.stop().await;
-}
-
-mod slow {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn of_five_nodes_with_split_shards_only_a_shard_without_survivors_loses_its_data() {
-        let three = |config: &mut Config| config.placement.replicas = Some(3);
-        let mut cluster = Cluster::start_in_zones(&[""; 5], 2, three).await;
-        fill(&cluster.client(US).await).await;
-        cluster.split(4).await;
-        cluster.wait_for_placement(US).await;
-        let map = cluster.nodes[0].running().shards().topology().splits.map();
-        let gone = map.leaves()[0];
-        let lost = cluster.hosts(US, gone);
-        let is_kept = |key: &String| {
-            let shard =
-                map.leaves().iter().find(|it| map.tree().contains(**it, key.as_bytes())).copied();
-            cluster.hosts(US, shard.unwrap()) != lost
-        };
-        let kept = (0..20).map(|it| format!("k{it}")).filter(is_kept).count();
-        assert!((1..20).contains(&kept));
-        lose(&mut cluster, &lost).await;
-        let request = request(&Vec::from_iter(lost.iter().map(|&it| cluster.nodes[it].id().0)));
-        let us = cluster.client(US).await;
-        let refused = us.admin().recover_shards(request.clone()).await.unwrap_err();
-        assert!(refused.to_string().contains("--allow-empty"), "{refused}");
-        us.admin()
-            .recover_shards(RecoverShardsRequest { allow_empty: true, ..request })
-            .await
-            .unwrap();
-        cluster.wait_for_placement(US).await;
-        cluster.wait_ready().await;
-        assert_eq!(values(&us, "default").await.len(), kept);
-        fill(&us).await;
-        for node in cluster.nodes.iter().filter(|it| it.node.is_some()) {
-            let keys = node.client().await.namespace("default");
-            let count = async || {
-                keys.scan().consistency(Consistency::Local).collect().await.map(|it| it.len())
-            };
-            wait_until("every replica has the new writes", async || count().await.ok() == Some(20))
-                .await;
-        }
-        cluster.split(8).await;
-        assert_eq!(values(&us, "default").await.len(), 20);
-        let place = tempfile::tempdir().unwrap();
-        for line in ["backup create .", "backup verify ."] {
-            assert!(cluster.command(US, line).dir(&place).await.is_success());
-        }
-        cluster.stop().await;
-    }
 }

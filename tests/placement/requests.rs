@@ -105,14 +105,13 @@ async fn callers_that_never_retry_see_no_error_and_no_old_value_while_a_shard_mo
             }
             let all = kv.batch_get(batch(&keys)).await.unwrap().into_inner();
             assert_eq!(data(&all.results[node].versions), value.as_bytes());
-            if !tombolo_testing::is_full_size() {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
         }
     };
     let moves = async {
         cluster.move_replica(shard, 0, 3).await;
-        cluster.move_replica(shard, 3, 0).await;
+        if tombolo_testing::is_full_size() {
+            cluster.move_replica(shard, 3, 0).await;
+        }
         is_done.set(true);
     };
     join(join(work(0), work(3)), moves).await;

@@ -162,6 +162,56 @@ async fn writes_that_have_seen_an_erasure_from_a_clock_that_is_ahead_are_kept() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn typed_values_leave_a_node_that_was_down_while_the_shards_split() {
+    let mut world = World::start_with(&[("us", 3)], |_| {}).await;
+    world.cluster.wait_for_newest_level().await;
+    let (us, mut secrets) = (world.client("us"), Secrets::default());
+    let rules =
+        [pb::Rule::Siblings, pb::Rule::Json, pb::Rule::Set, pb::Rule::Counter, pb::Rule::Bounded];
+    let names = rules.map(|rule| rule.as_str_name().to_lowercase());
+    let key = secrets.next();
+    for (rule, name) in rules.into_iter().zip(&names) {
+        world.create(name, rule, held_by_all()).await;
+        for (key, text) in [(key.clone(), secrets.next()), (format!("{}x", &key[..6]), marker())] {
+            let keys = us.namespace(name);
+            match rule {
+                pb::Rule::Set => {
+                    drop(keys.mutate(key, Operations::new().insert(text)).await.unwrap())
+                }
+                pb::Rule::Counter | pb::Rule::Bounded => {
+                    drop(keys.mutate(key, Operations::new().add(5)).await.unwrap())
+                }
+                _ => drop(keys.put(key, format!(r#"{{"{text}":1}}"#)).await.unwrap()),
+            }
+        }
+    }
+    wait_until("node 3 has the values", async || {
+        !node(&mut world, "us", 3).files_with(&[&key]).is_empty()
+    })
+    .await;
+    node(&mut world, "us", 3).stop().await;
+    let mut ids = Vec::new();
+    for name in &names {
+        ids.push(erase(&us, name, Selection::Key(key.clone().into())).await);
+    }
+    let status =
+        async || us.admin().erasure_status(&names[0], &ids[0]).await.unwrap().regions.remove(0);
+    repeat_until("only node 3 is missing", status, |it| {
+        it.waits_for == ["node 3, which has not reported"]
+    })
+    .await;
+
+    node(&mut world, "us", 3).start().await;
+    world.cluster.split(4).await;
+    for (name, id) in names.iter().zip(&ids) {
+        wait_for(&us, (name, id), &[ErasureState::Finished]).await;
+        assert_eq!(us.namespace(name).scan().count().await.unwrap(), 1, "{name}");
+    }
+    assert!(!secrets.are_in(&world, "us"));
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_leave_encrypted_files_while_a_watcher_sees_their_deletion_and_continues() {
     let world = World::start_with(&[("us", 1)], encrypted).await;
     world.cluster.wait_for_newest_level().await;
@@ -269,6 +319,43 @@ async fn late_writes_are_erased_from_a_region_that_is_not_the_home() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn erasures_finish_together_and_stay_listed_after_their_namespace() {
+    Box::pin(erase_many(20)).await;
+}
+
+async fn erase_many(count: usize) {
+    let world = World::start_with(&PAIR, |_| {}).await;
+    world.cluster.wait_for_newest_level().await;
+    world.create("people", pb::Rule::Lww, held_by_all()).await;
+    let clients = [world.client("us"), world.client("eu")];
+    for key in ["7/name", "x/name"] {
+        clients[0].namespace("people").put(key, "v").ack_regions(1).await.unwrap();
+    }
+    let one = async |number: usize| {
+        erase(&clients[number % 2], "people", prefix(&format!("{number}/"))).await
+    };
+    stream::iter(0..count).map(one).buffer_unordered(16).count().await;
+    let admin = clients[0].admin();
+    wait_within(ERASURE_TIME, "all have finished", async || {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        admin.erasures("people").await.unwrap().list().iter().filter(|it| it.finished).count()
+            == count
+    })
+    .await;
+    assert_eq!(keys_of(&clients[1], "people").await, ["x/name"]);
+
+    let id = admin.get_namespace("people").await.unwrap().id;
+    admin.delete_namespace("people", None).await.unwrap();
+    let erasures = admin.erasures(format!("#{id}")).await.unwrap();
+    let covering =
+        Vec::from_iter(erasures.list().iter().filter(|it| it.covers(b"8/never-written")));
+    assert_eq!((erasures.list().len(), covering.len()), (count, 1));
+    assert_eq!(erasures.erased_until(b"8/never-written"), Some(covering[0].time));
+    assert_eq!(erasures.erased_until(b"x/name"), None);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_values_leave_the_files_a_day_later_if_the_namespace_has_a_maximum() {
     let short_history =
         |config: &mut tombolo::config::Config| config.watch.history_time = Duration::from_secs(30);
@@ -341,6 +428,22 @@ async fn a_region_on_an_image_from_before_the_erasure_erases_again() {
     wait_for(&us, ("default", &id), &[ErasureState::Finished; 2]).await;
     assert!(!secrets.are_in(&world, "us") && !secrets.are_in(&world, "eu"));
     world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_moves_during_an_erasure_leaves_the_values_on_neither_node() {
+    let mut cluster = Cluster::start(&[("us", 3)], 2).await;
+    let (us, secret) = (cluster.client("us").await, marker());
+    let (new, shard) = (cluster.join_without_replicas("us").await, cluster.data_shards()[0]);
+    let key = cluster.keys_in(shard, "ada/", 1).remove(0);
+    us.namespace("default").put(key, secret.clone()).await.unwrap();
+    let id = erase(&cluster.nodes[new].client().await, "default", prefix("ada/")).await;
+    cluster.move_replica(shard, 0, new).await;
+    wait_for(&us, ("default", &id), &[ErasureState::Finished]).await;
+    for node in &cluster.nodes {
+        assert!(node.files_with(&[&secret]).is_empty(), "node {}", node.id());
+    }
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -525,6 +628,24 @@ async fn next_values(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_that_is_away_does_not_get_the_value_of_a_region_that_was_away() {
+    let world = World::start_with(&PAIR, |_| {}).await;
+    world.cluster.wait_for_newest_level().await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    let token = register_reader(&us).await;
+    world.cut_off("eu");
+    eu.namespace("default").put("ada", "secret").await.unwrap();
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    let id = erase(&us, "default", Selection::Key("ada".into())).await;
+    wait_for(&us, ("default", &id), &[ErasureState::Cleared, ErasureState::Running]).await;
+    world.heal();
+    wait_for(&us, ("default", &id), &[ErasureState::Cleared, ErasureState::Finished]).await;
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert_eq!(next_values(&us, token, 2).await, [None, None]);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_keeps_the_deletion_while_another_region_has_an_older_level() {
     let world = World::start_with(&PAIR, |config| {
         if config.region == "eu" {
@@ -552,127 +673,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_reader_that_is_away_does_not_get_the_value_of_a_region_that_was_away() {
-        let world = World::start_with(&PAIR, |_| {}).await;
-        world.cluster.wait_for_newest_level().await;
-        let (us, eu) = (world.client("us"), world.client("eu"));
-        let token = register_reader(&us).await;
-        world.cut_off("eu");
-        eu.namespace("default").put("ada", "secret").await.unwrap();
-        tokio::time::sleep(Duration::from_millis(2)).await;
-        let id = erase(&us, "default", Selection::Key("ada".into())).await;
-        wait_for(&us, ("default", &id), &[ErasureState::Cleared, ErasureState::Running]).await;
-        world.heal();
-        wait_for(&us, ("default", &id), &[ErasureState::Cleared, ErasureState::Finished]).await;
-        tokio::time::sleep(Duration::from_secs(20)).await;
-        assert_eq!(next_values(&us, token, 2).await, [None, None]);
-        world.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_replica_that_moves_during_an_erasure_leaves_the_values_on_neither_node() {
-        let mut cluster = Cluster::start(&[("us", 3)], 2).await;
-        let (us, secret) = (cluster.client("us").await, marker());
-        let (new, shard) = (cluster.join_without_replicas("us").await, cluster.data_shards()[0]);
-        let key = cluster.keys_in(shard, "ada/", 1).remove(0);
-        us.namespace("default").put(key, secret.clone()).await.unwrap();
-        let id = erase(&cluster.nodes[new].client().await, "default", prefix("ada/")).await;
-        cluster.move_replica(shard, 0, new).await;
-        wait_for(&us, ("default", &id), &[ErasureState::Finished]).await;
-        for node in &cluster.nodes {
-            assert!(node.files_with(&[&secret]).is_empty(), "node {}", node.id());
-        }
-        cluster.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn typed_values_leave_a_node_that_was_down_while_the_shards_split() {
-        let mut world = World::start_with(&[("us", 3)], |_| {}).await;
-        world.cluster.wait_for_newest_level().await;
-        let (us, mut secrets) = (world.client("us"), Secrets::default());
-        let rules = [
-            pb::Rule::Siblings,
-            pb::Rule::Json,
-            pb::Rule::Set,
-            pb::Rule::Counter,
-            pb::Rule::Bounded,
-        ];
-        let names = rules.map(|rule| rule.as_str_name().to_lowercase());
-        let key = secrets.next();
-        for (rule, name) in rules.into_iter().zip(&names) {
-            world.create(name, rule, held_by_all()).await;
-            for (key, text) in
-                [(key.clone(), secrets.next()), (format!("{}x", &key[..6]), marker())]
-            {
-                let keys = us.namespace(name);
-                match rule {
-                    pb::Rule::Set => {
-                        drop(keys.mutate(key, Operations::new().insert(text)).await.unwrap())
-                    }
-                    pb::Rule::Counter | pb::Rule::Bounded => {
-                        drop(keys.mutate(key, Operations::new().add(5)).await.unwrap())
-                    }
-                    _ => drop(keys.put(key, format!(r#"{{"{text}":1}}"#)).await.unwrap()),
-                }
-            }
-        }
-        wait_until("node 3 has the values", async || {
-            !node(&mut world, "us", 3).files_with(&[&key]).is_empty()
-        })
-        .await;
-        node(&mut world, "us", 3).stop().await;
-        let mut ids = Vec::new();
-        for name in &names {
-            ids.push(erase(&us, name, Selection::Key(key.clone().into())).await);
-        }
-        let status =
-            async || us.admin().erasure_status(&names[0], &ids[0]).await.unwrap().regions.remove(0);
-        repeat_until("only node 3 is missing", status, |it| {
-            it.waits_for == ["node 3, which has not reported"]
-        })
-        .await;
-
-        node(&mut world, "us", 3).start().await;
-        world.cluster.split(4).await;
-        for (name, id) in names.iter().zip(&ids) {
-            wait_for(&us, (name, id), &[ErasureState::Finished]).await;
-            assert_eq!(us.namespace(name).scan().count().await.unwrap(), 1, "{name}");
-        }
-        assert!(!secrets.are_in(&world, "us"));
-        world.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn many_erasures_finish_together_and_stay_listed_after_their_namespace() {
-        let count = tombolo_testing::sized(1100, 5000);
-        let world = World::start_with(&PAIR, |_| {}).await;
-        world.cluster.wait_for_newest_level().await;
-        world.create("people", pb::Rule::Lww, held_by_all()).await;
-        let clients = [world.client("us"), world.client("eu")];
-        for key in ["7/name", "x/name"] {
-            clients[0].namespace("people").put(key, "v").ack_regions(1).await.unwrap();
-        }
-        let one = async |number: usize| {
-            erase(&clients[number % 2], "people", prefix(&format!("{number}/"))).await
-        };
-        stream::iter(0..count).map(one).buffer_unordered(16).count().await;
-        let admin = clients[0].admin();
-        wait_within(ERASURE_TIME, "all have finished", async || {
-            tokio::time::sleep(Duration::from_secs(5)).await;
-            admin.erasures("people").await.unwrap().list().iter().filter(|it| it.finished).count()
-                == count
-        })
-        .await;
-        assert_eq!(keys_of(&clients[1], "people").await, ["x/name"]);
-
-        let id = admin.get_namespace("people").await.unwrap().id;
-        admin.delete_namespace("people", None).await.unwrap();
-        let erasures = admin.erasures(format!("#{id}")).await.unwrap();
-        let covering =
-            Vec::from_iter(erasures.list().iter().filter(|it| it.covers(b"8/never-written")));
-        assert_eq!((erasures.list().len(), covering.len()), (count, 1));
-        assert_eq!(erasures.erased_until(b"8/never-written"), Some(covering[0].time));
-        assert_eq!(erasures.erased_until(b"x/name"), None);
-        world.stop().await;
+        Box::pin(erase_many(tombolo_testing::sized(1100, 5000))).await;
     }
 }

@@ -83,6 +83,46 @@ async fn a_former_home_on_an_old_image_serves_no_shard_until_it_is_recovered() {
     world.stop().await;
 }
 
+/// The recovery of us freezes the namespace under version 0, because ap does not know it. The first round begins
+/// with that version only in us, and the second round with it in eu, too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_regions_recover_at_once_with_a_namespace_that_a_recovery_has_frozen() {
+    let mut world = World::start_with(&[("us", 1), ("eu", 1), ("ap", 1)], |_| {}).await;
+    let us = world.client("us");
+    let ap = world.client("ap");
+    for round in 0..2 {
+        let images = take_images(&mut world.cluster).await;
+        let eu = world.cluster.client("eu").await;
+        eu.namespace("default").put("lost", "v").ack_regions(2).await.unwrap();
+        start_from(&mut world.cluster, &images).await;
+        wait_for_membership(&ap, "eu", Membership::Regressed).await;
+
+        world.cut_off("ap");
+        if round == 0 {
+            us.admin().create_namespace(NAME, pb::Rule::Lww).await.unwrap();
+            for key in keys() {
+                us.namespace(NAME).put(key, "kept").await.unwrap();
+            }
+        }
+        for region in ["us", "eu"] {
+            ap.admin().recover_region(region).await.unwrap();
+        }
+        world.cluster.nodes[2].wait_for_passes("membership", 1).await;
+        world.heal();
+
+        for region in ["us", "eu"] {
+            wait_for_membership(&ap, region, Membership::Active).await;
+            let seats = world.cluster.client(region).await.namespace(NAME);
+            for key in keys() {
+                wait_until("it is served", async || seats.get(key.clone()).await.is_ok()).await;
+                assert_eq!(seats.get(key).await.unwrap().value().unwrap(), "kept");
+            }
+        }
+        world.wait_finished(NAME).await;
+    }
+    world.stop().await;
+}
+
 /// Nothing is lost, so it has not regressed. The catalog arrives a round trip after the handshake.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_home_that_was_replaced_while_it_was_down_learns_that_before_it_writes() {
@@ -258,48 +298,4 @@ async fn a_fence_in_an_image_does_not_hide_its_age() {
     wait_for_membership(&eu, "us", Membership::Active).await;
     world.wait_finished(NAME).await;
     assert_noticed(world, &images).await;
-}
-
-mod slow {
-    use super::*;
-
-    /// The recovery of us freezes the namespace under version 0, because ap does not know it. The first round begins
-    /// with that version only in us, and the second round with it in eu, too.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn two_regions_recover_at_once_with_a_namespace_that_a_recovery_has_frozen() {
-        let mut world = World::start_with(&[("us", 1), ("eu", 1), ("ap", 1)], |_| {}).await;
-        let us = world.client("us");
-        let ap = world.client("ap");
-        for round in 0..2 {
-            let images = take_images(&mut world.cluster).await;
-            let eu = world.cluster.client("eu").await;
-            eu.namespace("default").put("lost", "v").ack_regions(2).await.unwrap();
-            start_from(&mut world.cluster, &images).await;
-            wait_for_membership(&ap, "eu", Membership::Regressed).await;
-
-            world.cut_off("ap");
-            if round == 0 {
-                us.admin().create_namespace(NAME, pb::Rule::Lww).await.unwrap();
-                for key in keys() {
-                    us.namespace(NAME).put(key, "kept").await.unwrap();
-                }
-            }
-            for region in ["us", "eu"] {
-                ap.admin().recover_region(region).await.unwrap();
-            }
-            world.cluster.nodes[2].wait_for_passes("membership", 1).await;
-            world.heal();
-
-            for region in ["us", "eu"] {
-                wait_for_membership(&ap, region, Membership::Active).await;
-                let seats = world.cluster.client(region).await.namespace(NAME);
-                for key in keys() {
-                    wait_until("it is served", async || seats.get(key.clone()).await.is_ok()).await;
-                    assert_eq!(seats.get(key).await.unwrap().value().unwrap(), "kept");
-                }
-            }
-            world.wait_finished(NAME).await;
-        }
-        world.stop().await;
-    }
 }

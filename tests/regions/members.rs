@@ -64,6 +64,34 @@ async fn a_node_without_the_setting_join_is_accepted_once_its_region_has_joined(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_region_still_joins_after_a_restart_that_follows_its_first_roster() {
+    let prepare = async |nodes: &mut [TestNode]| join_later(nodes, "eu");
+    let mut cluster = Cluster::start_prepared(&[("us", 1), ("eu", 6)], 3, prepare).await;
+    let us = cluster.client("us").await;
+    us.namespace("default").put("early", "v").await.unwrap();
+    for node in &mut cluster.nodes[1..] {
+        node.start().await;
+    }
+    let shards = cluster.nodes[1].running().shards().clone();
+    wait_until("eu has a roster", async || shards.roster().version > 0).await;
+    assert!(shards.ids().any(|id| shards.roster().first_hosts(id).is_some()));
+    drop(shards);
+    for node in &mut cluster.nodes[1..] {
+        node.stop().await;
+    }
+    for node in &mut cluster.nodes[1..] {
+        node.start().await;
+        assert!(node.running().shards().topology().joins);
+    }
+
+    let links = cluster.nodes[1..].iter().map(|node| node.config.listen.link.clone()).collect();
+    us.admin().add_region("eu", 2, links).await.unwrap();
+    wait_for_membership(&us, "eu", Membership::Active).await;
+    assert_eq!(values(&cluster.client("eu").await, "default").await, values(&us, "default").await);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_joins_without_a_node_which_votes_later() {
     let prepare = async |nodes: &mut [TestNode]| join_later(nodes, "eu");
     let mut cluster = Cluster::start_prepared(&[("us", 1), ("eu", 3)], 1, prepare).await;
@@ -670,39 +698,4 @@ async fn a_region_without_peers_can_be_recovered() {
     us.namespace("default").put("k2", "v").await.unwrap();
     assert_eq!(contents(&us, "default").await.len(), 2);
     cluster.stop().await;
-}
-
-mod slow {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_large_region_still_joins_after_a_restart_that_follows_its_first_roster() {
-        let prepare = async |nodes: &mut [TestNode]| join_later(nodes, "eu");
-        let mut cluster = Cluster::start_prepared(&[("us", 1), ("eu", 6)], 3, prepare).await;
-        let us = cluster.client("us").await;
-        us.namespace("default").put("early", "v").await.unwrap();
-        for node in &mut cluster.nodes[1..] {
-            node.start().await;
-        }
-        let shards = cluster.nodes[1].running().shards().clone();
-        wait_until("eu has a roster", async || shards.roster().version > 0).await;
-        assert!(shards.ids().any(|id| shards.roster().first_hosts(id).is_some()));
-        drop(shards);
-        for node in &mut cluster.nodes[1..] {
-            node.stop().await;
-        }
-        for node in &mut cluster.nodes[1..] {
-            node.start().await;
-            assert!(node.running().shards().topology().joins);
-        }
-
-        let links = cluster.nodes[1..].iter().map(|node| node.config.listen.link.clone()).collect();
-        us.admin().add_region("eu", 2, links).await.unwrap();
-        wait_for_membership(&us, "eu", Membership::Active).await;
-        assert_eq!(
-            values(&cluster.client("eu").await, "default").await,
-            values(&us, "default").await
-        );
-        cluster.stop().await;
-    }
 }

@@ -213,6 +213,49 @@ async fn exports_tear_commits_unless_they_name_pins() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backups_under_steady_transfers_restore_the_total_with_tls_and_grants() {
+    let certificates = Certificates::without_intermediates();
+    let cluster = Cluster::start_configured(&[("us", 3)], SHARDS, |config| {
+        certificates.protect(config);
+        with_cluster_key(config);
+    })
+    .await;
+    cluster.wait_in("us", "it is placed", async || cluster.roster("us").is_placed()).await;
+    for (index, shard) in cluster.data_shards().into_iter().enumerate() {
+        cluster.make_leader_of(shard, index).await;
+    }
+    let accounts = create_accounts(&certificates.client_of(&cluster, "us", "admin").await).await;
+    let mut transfers = Transfers::start(&accounts, 6, Duration::ZERO).await;
+    for line in ["role create backups backup", "user create job --role backups"] {
+        let line = format!("ctl access {line}");
+        certificates.command_of(&cluster, "us", "admin", &line).await.succeeds();
+    }
+    let job = certificates.client_of(&cluster, "us", "job").await;
+    wait_until("the job sees the namespaces that it backs up", async || {
+        job.admin().list_namespaces().await.is_ok_and(|namespaces| namespaces.len() == 2)
+    })
+    .await;
+    let places = [(); 2].map(|()| TempDir::new().unwrap());
+    for place in &places {
+        let create = certificates.command_of(&cluster, "us", "job", "backup create");
+        let reported = create.arg(place.path()).await.reports();
+        assert!(!reported.contains("snapshot"), "no pin is lost: {reported}");
+        transfers.wait_for_more().await;
+    }
+    transfers.stop().await;
+    let followed = TempDir::new().unwrap();
+    let follow = certificates.command_of(&cluster, "us", "job", "backup follow");
+    let mut follower = follow.arg(followed.path()).spawn();
+    follower.wait_for_output("can be restored").await;
+    let printed = follower.end_with(rustix::process::Signal::TERM).await.reports();
+    assert!(!printed.contains("did not record"), "{printed}");
+    cluster.stop().await;
+    for place in places {
+        assert_eq!(restored_total(place.path()).await, 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_begins_again_if_a_shard_moves_or_splits_during_transfers() {
     let (mut cluster, _, accounts) = start().await;
     cluster.join_without_replicas("us").await;
@@ -361,52 +404,4 @@ async fn pins_end_unless_they_are_kept() {
     .await;
     assert!(!is_lost(&kept).await);
     cluster.stop().await;
-}
-
-mod slow {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn backups_under_steady_transfers_restore_the_total_with_tls_and_grants() {
-        let certificates = Certificates::without_intermediates();
-        let cluster = Cluster::start_configured(&[("us", 3)], SHARDS, |config| {
-            certificates.protect(config);
-            with_cluster_key(config);
-        })
-        .await;
-        cluster.wait_in("us", "it is placed", async || cluster.roster("us").is_placed()).await;
-        for (index, shard) in cluster.data_shards().into_iter().enumerate() {
-            cluster.make_leader_of(shard, index).await;
-        }
-        let accounts =
-            create_accounts(&certificates.client_of(&cluster, "us", "admin").await).await;
-        let mut transfers = Transfers::start(&accounts, 6, Duration::ZERO).await;
-        for line in ["role create backups backup", "user create job --role backups"] {
-            let line = format!("ctl access {line}");
-            certificates.command_of(&cluster, "us", "admin", &line).await.succeeds();
-        }
-        let job = certificates.client_of(&cluster, "us", "job").await;
-        wait_until("the job sees the namespaces that it backs up", async || {
-            job.admin().list_namespaces().await.is_ok_and(|namespaces| namespaces.len() == 2)
-        })
-        .await;
-        let places = [(); 2].map(|()| TempDir::new().unwrap());
-        for place in &places {
-            let create = certificates.command_of(&cluster, "us", "job", "backup create");
-            let reported = create.arg(place.path()).await.reports();
-            assert!(!reported.contains("snapshot"), "no pin is lost: {reported}");
-            transfers.wait_for_more().await;
-        }
-        transfers.stop().await;
-        let followed = TempDir::new().unwrap();
-        let follow = certificates.command_of(&cluster, "us", "job", "backup follow");
-        let mut follower = follow.arg(followed.path()).spawn();
-        follower.wait_for_output("can be restored").await;
-        let printed = follower.end_with(rustix::process::Signal::TERM).await.reports();
-        assert!(!printed.contains("did not record"), "{printed}");
-        cluster.stop().await;
-        for place in places {
-            assert_eq!(restored_total(place.path()).await, 0);
-        }
-    }
 }

@@ -135,6 +135,60 @@ fn allow_large_values(config: &mut Config) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_record_larger_than_a_log_entry_is_restored() {
+    let data = TempDir::new().unwrap();
+    let place = data.path().display().to_string();
+    let cluster = Cluster::start_configured(&US_AND_EU, 1, allow_large_values).await;
+    let connect = async |region| {
+        let config = ClientConfig {
+            endpoints: cluster.addresses(region),
+            attempt_timeout: TIMEOUT,
+            max_message_bytes: 10 << 20,
+            ..ClientConfig::default()
+        };
+        Client::connect(config).await.unwrap()
+    };
+    let (us, eu) = (connect("us").await, connect("eu").await);
+    let sizes = async |client: &Client, namespace: &str| {
+        let versions = client.namespace(namespace).get("large").await.unwrap().versions;
+        versions.iter().map(|version| version.value.len()).collect::<Vec<_>>()
+    };
+    us.admin().create_namespace("files", Rule::Siblings).await.unwrap();
+    wait_for_namespace(&eu, "files").await;
+    with_links_paused(&us, &eu, async || {
+        for (client, key) in [(&us, "a"), (&eu, "z")] {
+            client.namespace("files").put(key, "v").await.unwrap();
+            client.namespace("files").put("large", vec![7; LARGE_BYTES]).await.unwrap();
+        }
+    })
+    .await;
+    wait_until("us has both values", async || sizes(&us, "files").await.len() == 2).await;
+    succeeds(&cluster, &["backup", "create", &place]).await;
+    let restore_as = ["backup", "restore", &place, "-n", "files", "--as", "copy", "--accept=loss"];
+    us.admin().create_namespace("copy", Rule::Lww).await.unwrap();
+    assert!(succeeds(&cluster, &restore_as).await.contains("keeps only the newest"));
+    assert_eq!(sizes(&us, "copy").await, [LARGE_BYTES]);
+    cluster.stop().await;
+
+    // A region that does not accept such a value gets the other keys.
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let us = cluster.client("us").await;
+    us.admin().create_namespace("copy", Rule::Lww).await.unwrap();
+    let printed = run(&cluster, &restore_as).await.fails(1, "");
+    assert!(printed.contains("key \"large\"") && printed.contains("restored 2 keys"), "{printed}");
+    assert_eq!(values(&us, "copy").await.len(), 2);
+    cluster.stop().await;
+
+    // A whole restore keeps both values.
+    let cluster = Cluster::start_configured(&[("us", 1)], 1, allow_large_values).await;
+    succeeds(&cluster, &["backup", "restore", &place]).await;
+    let us = cluster.client("us").await;
+    assert_eq!(sizes(&us, "files").await, [LARGE_BYTES; 2]);
+    assert_eq!(us.namespace("files").get("z").await.unwrap().value().unwrap(), "v");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_script_replaces_newer_values_only_if_it_accepts_that() {
     let cluster = Cluster::start(&[("us", 1)], 1).await;
     let place = TempDir::new().unwrap();
@@ -217,66 +271,4 @@ async fn a_new_namespace_gets_the_policy_after_its_values_and_an_existing_one_is
     let printed = run("backup restore orders -n orders --as default --accept loss").await;
     assert!(printed.contains("in the backup: rule json, schema, default TTL;"), "{printed}");
     cluster.stop().await;
-}
-
-mod slow {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_record_larger_than_a_log_entry_is_restored() {
-        let data = TempDir::new().unwrap();
-        let place = data.path().display().to_string();
-        let cluster = Cluster::start_configured(&US_AND_EU, 1, allow_large_values).await;
-        let connect = async |region| {
-            let config = ClientConfig {
-                endpoints: cluster.addresses(region),
-                attempt_timeout: TIMEOUT,
-                max_message_bytes: 10 << 20,
-                ..ClientConfig::default()
-            };
-            Client::connect(config).await.unwrap()
-        };
-        let (us, eu) = (connect("us").await, connect("eu").await);
-        let sizes = async |client: &Client, namespace: &str| {
-            let versions = client.namespace(namespace).get("large").await.unwrap().versions;
-            versions.iter().map(|version| version.value.len()).collect::<Vec<_>>()
-        };
-        us.admin().create_namespace("files", Rule::Siblings).await.unwrap();
-        wait_for_namespace(&eu, "files").await;
-        with_links_paused(&us, &eu, async || {
-            for (client, key) in [(&us, "a"), (&eu, "z")] {
-                client.namespace("files").put(key, "v").await.unwrap();
-                client.namespace("files").put("large", vec![7; LARGE_BYTES]).await.unwrap();
-            }
-        })
-        .await;
-        wait_until("us has both values", async || sizes(&us, "files").await.len() == 2).await;
-        succeeds(&cluster, &["backup", "create", &place]).await;
-        let restore_as =
-            ["backup", "restore", &place, "-n", "files", "--as", "copy", "--accept=loss"];
-        us.admin().create_namespace("copy", Rule::Lww).await.unwrap();
-        assert!(succeeds(&cluster, &restore_as).await.contains("keeps only the newest"));
-        assert_eq!(sizes(&us, "copy").await, [LARGE_BYTES]);
-        cluster.stop().await;
-
-        // A region that does not accept such a value gets the other keys.
-        let cluster = Cluster::start(&[("us", 1)], 1).await;
-        let us = cluster.client("us").await;
-        us.admin().create_namespace("copy", Rule::Lww).await.unwrap();
-        let printed = run(&cluster, &restore_as).await.fails(1, "");
-        assert!(
-            printed.contains("key \"large\"") && printed.contains("restored 2 keys"),
-            "{printed}"
-        );
-        assert_eq!(values(&us, "copy").await.len(), 2);
-        cluster.stop().await;
-
-        // A whole restore keeps both values.
-        let cluster = Cluster::start_configured(&[("us", 1)], 1, allow_large_values).await;
-        succeeds(&cluster, &["backup", "restore", &place]).await;
-        let us = cluster.client("us").await;
-        assert_eq!(sizes(&us, "files").await, [LARGE_BYTES; 2]);
-        assert_eq!(us.namespace("files").get("z").await.unwrap().value().unwrap(), "v");
-        cluster.stop().await;
-    }
 }

@@ -112,6 +112,34 @@ async fn the_deletion_of_a_large_field_keeps_what_its_context_has_not_seen() {
     world.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_document_that_exceeds_a_request_is_loaded_and_restored_in_parts() {
+    let world =
+        with_namespaces(World::start_with(&[("us", 1)], |_| {}).await, pb::Rule::Json).await;
+    let run = |line: &str| world.cluster.command("us", &format!("{line} --timeout 60s"));
+    let member = |name| format!(r#""{name}":{{"e":{{}},"n":null,"v":"{}"}}"#, "x".repeat(900_000));
+    let text = format!("{{{}}}", (0..10).map(member).collect::<Vec<_>>().join(","));
+    let record = format!(r#"{{"key":"k","value":{text},"ttl":"1h"}}"#);
+    let us = world.client("us");
+    us.namespace("original").put("k", r#"{"old":1}"#).await.unwrap();
+    run("load - -n original").input(&record).await.succeeds();
+
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().display();
+    run(&format!("backup create {backup}")).await.succeeds();
+    run(&format!("backup restore {backup} -n original --as copy")).await.succeeds();
+    for keys in ["original", "copy"].map(|name| us.namespace(name)) {
+        let got = keys.get("k").await.unwrap();
+        assert!(got.value().unwrap() == &text && got.versions[0].expire_time.is_some());
+        keys.delete("k").await.unwrap();
+    }
+
+    // Other rules get no part of it.
+    assert!(!run("load -").input(&record).await.is_success());
+    assert!(us.namespace("default").get("k").await.unwrap().versions.is_empty());
+    world.stop().await;
+}
+
 mod slow {
     use super::*;
 
@@ -136,35 +164,6 @@ mod slow {
         world.client("us").namespace("copy").put("k", "{}").await.unwrap();
         docs.delete("k").ack_regions(2).await.unwrap();
         wait_for_keys(&world.client("ap"), "original", 0).await;
-        world.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_document_that_exceeds_a_request_is_loaded_and_restored_in_parts() {
-        let world =
-            with_namespaces(World::start_with(&[("us", 1)], |_| {}).await, pb::Rule::Json).await;
-        let run = |line: &str| world.cluster.command("us", &format!("{line} --timeout 60s"));
-        let member =
-            |name| format!(r#""{name}":{{"e":{{}},"n":null,"v":"{}"}}"#, "x".repeat(900_000));
-        let text = format!("{{{}}}", (0..10).map(member).collect::<Vec<_>>().join(","));
-        let record = format!(r#"{{"key":"k","value":{text},"ttl":"1h"}}"#);
-        let us = world.client("us");
-        us.namespace("original").put("k", r#"{"old":1}"#).await.unwrap();
-        run("load - -n original").input(&record).await.succeeds();
-
-        let dir = tempfile::tempdir().unwrap();
-        let backup = dir.path().display();
-        run(&format!("backup create {backup}")).await.succeeds();
-        run(&format!("backup restore {backup} -n original --as copy")).await.succeeds();
-        for keys in ["original", "copy"].map(|name| us.namespace(name)) {
-            let got = keys.get("k").await.unwrap();
-            assert!(got.value().unwrap() == &text && got.versions[0].expire_time.is_some());
-            keys.delete("k").await.unwrap();
-        }
-
-        // Other rules get no part of it.
-        assert!(!run("load -").input(&record).await.is_success());
-        assert!(us.namespace("default").get("k").await.unwrap().versions.is_empty());
         world.stop().await;
     }
 }

@@ -281,6 +281,9 @@ def test_waiting_calls_leave_the_connection_to_its_reader_until_a_ping_is_due(
     eventually(lambda: connection.ping_sent_at is None)
     with connection._lock:
         pool.submit(connection.ping, 10 * PATIENCE).result(PATIENCE)
+        # Nor while a ping is under way.
+        connection.ping_sent_at = time.monotonic()
+        pool.submit(connection.ping, 0).result(PATIENCE)
 
 
 @pytest.mark.parametrize("limit", ["sync", "asyncio", "wait_for"])

@@ -29,6 +29,31 @@ async fn on_old_images() -> (World, Vec<usize>) {
     (world, voters)
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_the_shard_that_lost_writes_serves_nothing_until_the_recovery() {
+    let (mut world, voters) = on_old_images().await;
+    start_stopped(&mut world.cluster).await;
+    let node = &world.cluster.nodes[voters[0]];
+    for key in keys("seat-") {
+        let get = pb::GetRequest {
+            namespace: NAME.into(),
+            key: key.clone().into(),
+            ..Default::default()
+        };
+        let refusal = KvServiceClient::new(channel(node).await).get(get).await.unwrap_err();
+        assert_eq!(reason(&refusal), REGRESSED, "{refusal}");
+        assert_eq!(put(node, "default", &key).await, REGRESSED);
+    }
+
+    world.cluster.make_leader_of(catalog_shard(), voters[0]).await;
+    let us = world.client("us");
+    us.admin().recover_region("eu").await.unwrap();
+    wait_for_membership(&us, "eu", pb::Membership::Active).await;
+    wait_for_puts(node, NAME, "OK").await;
+    wait_until_equal(&us, &world.client("eu"), NAME).await;
+    world.stop().await;
+}
+
 mod slow {
     use super::*;
 
@@ -66,31 +91,6 @@ mod slow {
         late.config.raft.election_timeout_max = Duration::from_secs(4);
         late.start().await;
         assert_eq!(put(&world.cluster.nodes[host], NAME, &key).await, REGRESSED);
-        world.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_node_without_the_shard_that_lost_writes_serves_nothing_until_the_recovery() {
-        let (mut world, voters) = on_old_images().await;
-        start_stopped(&mut world.cluster).await;
-        let node = &world.cluster.nodes[voters[0]];
-        for key in keys("seat-") {
-            let get = pb::GetRequest {
-                namespace: NAME.into(),
-                key: key.clone().into(),
-                ..Default::default()
-            };
-            let refusal = KvServiceClient::new(channel(node).await).get(get).await.unwrap_err();
-            assert_eq!(reason(&refusal), REGRESSED, "{refusal}");
-            assert_eq!(put(node, "default", &key).await, REGRESSED);
-        }
-
-        world.cluster.make_leader_of(catalog_shard(), voters[0]).await;
-        let us = world.client("us");
-        us.admin().recover_region("eu").await.unwrap();
-        wait_for_membership(&us, "eu", pb::Membership::Active).await;
-        wait_for_puts(node, NAME, "OK").await;
-        wait_until_equal(&us, &world.client("eu"), NAME).await;
         world.stop().await;
     }
 }
