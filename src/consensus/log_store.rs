@@ -1,9 +1,9 @@
 //! openraft's log storage, on one group of the node's shared log.
 //!
-//! All methods, except reads by replication, run inside the Raft core's loop. So only `save_vote`
-//! waits for the disk: a vote must be synced before it is granted, and elections are rare. Appended
-//! entries are readable immediately. The log's writer thread reports their durability through
-//! callbacks, in submission order.
+//! All methods, except reads by replication, run inside the Raft core's loop. So only rare calls
+//! wait for the disk: a vote must be synced before it is granted, and so must the purge that follows a
+//! snapshot. Appended entries are readable immediately. The log's writer thread reports their durability
+//! through callbacks, in submission order.
 //!
 //! Invariants:
 //! * `IOFlushed` is called once per append, after the sync that covers the append and everything
@@ -238,6 +238,36 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        self.group.purge(log_id_to_log(&upto)).map_err(io::Error::other)
+        let extends_log = self.group.state().last.is_none_or(|last| last.index < upto.index);
+        self.group.purge(log_id_to_log(&upto)).map_err(io::Error::other)?;
+        // openraft acknowledges a snapshot next. If only the data had its position, a crash and damage
+        // to the data would look like a lost log, and the node could never start again.
+        if extends_log { until_synced(&self.group).await } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tombolo_core::ShardId;
+    use tombolo_raftlog::{Config, RaftLog};
+    use tombolo_storage::{Store, StoreConfig};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_position_of_a_snapshot_is_durable_in_the_log_before_it_is_acknowledged() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config { segment_bytes: 64 << 10, cache_bytes: 0, spare_segments: 0 };
+        let group = RaftLog::open(&dir.path().join("raft"), config).unwrap().0.group(0);
+        let store = Store::open(&dir.path().join("data"), StoreConfig::default()).unwrap();
+        let data = store.shard(ShardId(0)).unwrap();
+        let mut log = LogStore::new(group.clone(), data, Arc::default());
+        log.save_vote(&Vote::new_committed(2, 1)).await.unwrap();
+        // First in an empty log, and then in one that ends earlier.
+        for index in [8, 20] {
+            let position = tombolo_raftlog::LogId { term: 2, node: 1, index };
+            log.purge(log_id_from_log(position)).await.unwrap();
+            assert_eq!(group.durable(), Some(position));
+        }
     }
 }
